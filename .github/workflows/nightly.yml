@@ -1,4 +1,4 @@
-# The slow and process tests that don't fit into the gate. See CONTRIBUTING.md.
+# The full tier, which has every test. See CONTRIBUTING.md.
 name: Nightly
 
 on:
@@ -12,7 +12,7 @@ permissions:
 jobs:
   nightly:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     # The container and the checkout are those of the gate. ci.yml has the reasons.
     container:
       image: python:3.11-bookworm
@@ -23,7 +23,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: bash .ci/run nightly
+      - run: bash .ci/run full
 
   # The job above runs inside a container, which has no engine, so it skips this test.
   compose:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from typing import Any
 
+import pytest
 from treq.client import HTTPClient
 from twisted.internet.address import HostnameAddress
 from twisted.internet.defer import CancelledError, Deferred, fail
@@ -216,6 +217,7 @@ class OutcomeTests(ClientTestCase):
         self.assertEqual(self.servers.seen[-1], f"{B} POST /v1/members/add")
         self.assertEqual(self.notes, [f"No answer from {A}: timeout. Asking {B}."])
 
+    @pytest.mark.gate
     def test_a_long_change_has_no_timeout_while_the_leader_reports_progress(self) -> None:
         self.servers.handlers = {A: busy}
         waiting = self.client(A).add(["b"])
@@ -423,6 +425,7 @@ class RealServersTests(SynchronousTestCase):
         answer = self.servers.result(waiting)
         self.assertEqual([member["role"] for member in answer["members"]], ["voter"] * 4)
 
+    @pytest.mark.gate
     def test_progress_is_shown_until_a_dead_new_server_is_given_up(self) -> None:
         self.cluster.crash("s4")
         error = self.servers.result(self.client.add(["s4"]))
@@ -430,6 +433,7 @@ class RealServersTests(SynchronousTestCase):
         self.assertIn("s4 is catching up: round 1 of at most 10", tables.progress(self.progress[0]))
 
 
+@pytest.mark.gate
 class RebuildTests(ClientTestCase):
     def test_a_rebuild_is_awaited_through_a_short_absence_but_not_for_ever(self) -> None:
         state = {"link": "connected", "rebuilding": ["b"]}

@@ -114,6 +114,7 @@ def site(monkeypatch):
     return Site(monkeypatch)
 
 
+@pytest.mark.gate
 def test_words_mean_what_a_person_expects(site):
     for line, result in [
         ("deposit ann 20", "20"),
@@ -134,6 +135,7 @@ def test_words_mean_what_a_person_expects(site):
     assert site.raftctl("show balances") == (0, f'{{"ann": 0, "007": 2, "big": {10**30}}}', "")
 
 
+@pytest.mark.gate
 def test_mistakes_are_named_and_change_nothing(site):
     before = site.leader.raft.log.last_index
     for line, message in [
@@ -181,6 +183,7 @@ def test_methods_are_listed_with_signatures_and_docstrings(site):
     assert (account["default_json"], amount["schema"]) == (None, {"type": "integer", "default": 1})
 
 
+@pytest.mark.gate
 def test_command_without_an_answer_is_not_repeated(site):
     site.addresses.append(f"{site.other.settings.server_id}:29998")
     site.servers.lose_answer_of = "/v1/call"
@@ -207,6 +210,7 @@ def test_server_says_that_the_outcome_is_unknown(site):
     assert (asked.answer.code, error["code"], "may have run" in error["advice"]) == (504, "outcome_unknown", True)
 
 
+@pytest.mark.gate
 def test_watch_prints_each_change_and_goes_on_at_another_server(site):
     site.raftctl("call deposit ann 1")
     watching, out, _ = site.begin("call balance ann --watch")

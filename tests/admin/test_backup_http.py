@@ -100,6 +100,7 @@ def test_a_deposed_leader_sends_no_backup():
     assert leader.post("/v1/backup", {}).json["error"]["code"] == "not_leader"
 
 
+@pytest.mark.gate
 def test_a_backup_waits_for_the_requested_entry_until_a_timeout():
     cluster, leader = written()
     node = leader.operations.node
@@ -245,6 +246,7 @@ def test_a_stalled_client_is_disconnected():
     assert exchange.transport.disconnecting
 
 
+@pytest.mark.gate
 def test_a_slow_client_is_not_disconnected():
     cluster, admin = large()
     exchange = begun(cluster, admin)

@@ -13,6 +13,8 @@ from txraft.admin.cli import cancel_all
 from txraft.parts import Jobs
 from txraft.typed.calls.methods import encode_call
 
+pytestmark = pytest.mark.gate
+
 
 class Office(Machine):
     mails: Jobs[int]

@@ -42,6 +42,7 @@ def metrics(site):
     return {(each.name, *sorted(each.labels.values())): each.value for family in families for each in family.samples}
 
 
+@pytest.mark.gate
 def test_raftctl_jobs_shows_queues_locks_and_slots_and_keeps_text_as_text(monkeypatch):
     site = Site()
     site.fail(ESCAPES, ESCAPES)
@@ -74,6 +75,7 @@ class Tenants(Machine):
                 self.jobs.fail(job.id, job.token, "no")
 
 
+@pytest.mark.gate
 def test_failed_jobs_are_found_behind_a_thousand_other_queues(monkeypatch):
     site = Site(Tenants)
     site.call(Tenants.fill, 1000, 3)
@@ -86,6 +88,7 @@ def test_failed_jobs_are_found_behind_a_thousand_other_queues(monkeypatch):
     assert site.raftctl(monkeypatch, "retry", "--all") == (0, "Queued again: 2 failed jobs.\n")
 
 
+@pytest.mark.gate
 def test_all_means_more_queues_than_a_follower_can_pass_on_in_one_message(monkeypatch):
     site = Site(Tenants)
     site.node.settings = site.node._server.settings = attrs.evolve(site.node.settings, max_append_bytes=300_000)
@@ -119,6 +122,7 @@ def test_failed_jobs_are_retried_and_dropped(monkeypatch):
     assert (queue["name"], queue["waiting"], queue["failed"]) == ("a", 2, 0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("linesep", "typed", "payload"), [("\r\n", b"a\r\n", "a"), ("\r\n", b"a\n", "a"), ("\n", b"a\r\n", "a\r")]
 )
@@ -167,6 +171,7 @@ def test_a_put_without_an_answer_is_not_repeated(monkeypatch):
     assert (status, "It is unknown whether" in text, site.call_query(Coordinator.jobs.totals).put) == (1, True, 1)
 
 
+@pytest.mark.gate
 def test_the_last_run_is_shown_and_measured(monkeypatch):
     site = Site()
 
@@ -226,6 +231,7 @@ class Twice(Machine):
     faxes: Jobs[str]
 
 
+@pytest.mark.gate
 def test_raftctl_does_not_guess_between_two_parts(monkeypatch):
     site = Site(Twice)
     assert "a and b; choose one with --part" in site.admin.post("/v1/locks/acquire", TAKE).text
@@ -238,6 +244,7 @@ def test_raftctl_does_not_guess_between_two_parts(monkeypatch):
     assert [job["part"] for job in site.admin.ask("GET", "/v1/jobs/failed").json["jobs"]] == ["mails"]
 
 
+@pytest.mark.gate
 def test_the_machine_itself_may_be_the_part():
     assert Site(Locks).admin.post("/v1/locks/acquire", TAKE).json["token"] == 1
     site = Site(Jobs[str])

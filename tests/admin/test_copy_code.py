@@ -24,6 +24,8 @@ from txraft.user_code.dependencies import gather, hash_of, source_of
 from txraft.user_code.fingerprint import archived_code, code_of
 from txraft.user_code.import_trace import DataFile
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
@@ -67,6 +69,7 @@ PACKAGE = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("files", "words", "name", "made"),
     [
@@ -187,6 +190,7 @@ def total_after_restore(machine, first):
     return replica.machine.total
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("top", "old"),
     [
@@ -307,6 +311,7 @@ def release(word):
     }
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_the_copy_reads_and_loads_what_the_original_did(project):
     files = release("old") | {"shop/bank.py": adding("[*READ, *NAMES].count('old')", READING), "gone/b.txt": "old"}
@@ -332,7 +337,7 @@ async def test_the_copy_reads_and_loads_what_the_original_did(project):
         await replay_all(server, new)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 def test_each_class_in_a_chain_of_copies_reads_its_own_file(project):
     def write(version):
@@ -349,7 +354,7 @@ def test_each_class_in_a_chain_of_copies_reads_its_own_file(project):
     assert [sys.modules[f"shop.bank{each}"].Bank().add(0) for each in ("_v1", "_v2", "")] == [1, 2, 3]
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 def test_an_edited_further_module_of_a_copy_counts_as_changed(project):
     before = whole_code(project.load("shop.bank:Bank", {"shop/__init__.py": "A = 1", "shop/bank.py": bank()}))
@@ -361,7 +366,7 @@ def test_an_edited_further_module_of_a_copy_counts_as_changed(project):
     )
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 def test_a_package_that_cannot_be_loaded_twice_is_left_out_with_a_note(project, capsys):
     once = "import sys\nassert vars(sys.stdout).setdefault('app', __name__) == __name__, 'twice'"
@@ -373,6 +378,7 @@ def test_a_package_that_cannot_be_loaded_twice_is_left_out_with_a_note(project, 
     assert after == before and after.dependencies != before.dependencies
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("is_all_private", [False, True])
 def test_a_copy_has_its_old_database_but_no_secret(project, capsys, is_all_private):
@@ -414,6 +420,7 @@ def served(project, reference, files, config="raft.conf"):
     return fingerprinted(machine)
 
 
+@pytest.mark.full
 def test_after_an_edit_the_copy_is_the_active_code_and_is_not_run(project, capsys, monkeypatch):
     top = "import os, pathlib\nfrom shop import rates\nassert 'FORBIDDEN' not in os.environ\n"
     top += "FEE, KEY = (pathlib.Path(__file__).with_name(each).read_text() for each in ('fee', 'key'))"
@@ -463,6 +470,7 @@ def test_a_copy_from_an_archive_names_a_missing_earlier_copy(project, capsys):
     assert "the copy imports bank_v1, which is missing" in capsys.readouterr().out
 
 
+@pytest.mark.full
 def test_the_code_of_a_reloading_server_is_not_called_active(project, capsys):
     served(project, "bank:Bank", {"bank.py": bank()}, "raft-dev/n1/raft.conf")
     os.mkdir("raft-dev/.reload")
@@ -476,6 +484,7 @@ def test_the_code_of_a_reloading_server_is_not_called_active(project, capsys):
     assert "--reload, so keep the copy if your files match production" in capsys.readouterr().err
 
 
+@pytest.mark.full
 def test_edited_files_are_copied_with_a_warning_unless_a_server_is_named(project, capsys):
     served(project, "bank:Bank", {"bank.py": bank()})
     (project.data_dir / f"kept-source/00000009-{'0' * 16}.zip").write_text("damaged")
@@ -491,6 +500,7 @@ def test_edited_files_are_copied_with_a_warning_unless_a_server_is_named(project
     assert "so your current files were copied" in capsys.readouterr().out
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", ["link", "source", "name"])
 def test_a_changed_archive_is_not_copied(project, tmp_path, fault):
     served(project, "bank:Bank", {"bank.py": bank()})

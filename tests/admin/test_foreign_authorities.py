@@ -29,25 +29,25 @@ def certs(directory):
     return raftctl.main(["certs", "--dir", str(directory), US, "--client", "ann", "--operator", "olga"])
 
 
-def long(*values):
-    return pytest.param(*values, marks=pytest.mark.long)
+def full(*values):
+    return pytest.param(*values, marks=pytest.mark.full)
 
 
 USABLE = {
     "rsa": f"{NEW} rsa:2048",
-    "rsa 4096, pkcs1": long(f"openssl genrsa -traditional -out ca.key 4096; {OWN_KEY}"),
-    "pss": long(f"{NEW} rsa-pss"),
-    "pss, restricted": long(f"{PSS_384} -pkeyopt rsa_pss_keygen_mgf1_md:sha384"),
-    "pss, intermediate": long(f"{ROOT}; {MIDDLE.format(f'{NEW} rsa-pss')}; cat root.pem >> ca.pem"),
+    "rsa 4096, pkcs1": full(f"openssl genrsa -traditional -out ca.key 4096; {OWN_KEY}"),
+    "pss": full(f"{NEW} rsa-pss"),
+    "pss, restricted": full(f"{PSS_384} -pkeyopt rsa_pss_keygen_mgf1_md:sha384"),
+    "pss, intermediate": full(f"{ROOT}; {MIDDLE.format(f'{NEW} rsa-pss')}; cat root.pem >> ca.pem"),
     **{
-        curve: long(f"openssl ecparam -name {curve} -genkey -out ca.key; {OWN_KEY}")
+        curve: full(f"openssl ecparam -name {curve} -genkey -out ca.key; {OWN_KEY}")
         for curve in ("prime256v1", "secp384r1", "secp521r1")
     },
-    "ed448": long(f"{NEW} ed448"),
+    "ed448": full(f"{NEW} ed448"),
     "own key identifier": f"{ROOT} -addext subjectKeyIdentifier=0102 -addext authorityKeyIdentifier=none",
-    "utf-16 name": long(encoded("pkix")),
+    "utf-16 name": full(encoded("pkix")),
     "intermediate after its root": f"{CHAIN}; cat root.pem ca.pem > both; mv both ca.pem",
-    "renamed": long(f"{ROOT} -subj /CN=old -days 1 -out old; {OWN_KEY} -out new; cat old new > ca.pem"),
+    "renamed": full(f"{ROOT} -subj /CN=old -days 1 -out old; {OWN_KEY} -out new; cat old new > ca.pem"),
     "name constraints": f"{ROOT} -addext 'nameConstraints=permitted;DNS:.internal,permitted;IP:10.0.0.0/255.0.0.0'",
     "text, key and CRLF": f"{ROOT}; openssl x509 -text -in ca.pem | cat - ca.key | sed 's/$/\r/' > all; mv all ca.pem",
 }
@@ -118,14 +118,14 @@ def test_init_recognises_its_servers_although_their_copy_of_the_authority_has_no
         (CHAIN, "but not its root. Append the certificate of CN=root only if everyone"),
         # The server's certificate would work, but isn't written either.
         (f"{ROOT} -addext 'nameConstraints=excluded;URI:olga'", "for olga has a name that its authority's name"),
-        long(ROOT.replace("keyCertSign", "digitalSignature"), "CN=root may not sign certificates"),
-        long(f"{ROOT} -addext extendedKeyUsage=serverAuth", "CN=root lacks the extended key usage clientAuth"),
-        long(f"{ROOT}; openssl x509 -in ca.pem -outform der -out c; mv c ca.pem", "or to PEM if it is a certificate"),
-        long(f"{NEW} rsa:1024", "use an RSA (2048 bits or more)"),
-        long(f"openssl ecparam -name prime256v1 -param_enc explicit -genkey -out ca.key; {OWN_KEY}", "explicit curve"),
-        long(encoded("nombstr"), "name in ca.pem has an unsupported encoding"),
-        long(PSS_384, "requires SHA-1"),
-        long(f"{ROOT}; {MIDDLE.format(PSS_384)}; cat root.pem >> ca.pem", "use a key without restrictions"),
+        full(ROOT.replace("keyCertSign", "digitalSignature"), "CN=root may not sign certificates"),
+        full(f"{ROOT} -addext extendedKeyUsage=serverAuth", "CN=root lacks the extended key usage clientAuth"),
+        full(f"{ROOT}; openssl x509 -in ca.pem -outform der -out c; mv c ca.pem", "or to PEM if it is a certificate"),
+        full(f"{NEW} rsa:1024", "use an RSA (2048 bits or more)"),
+        full(f"openssl ecparam -name prime256v1 -param_enc explicit -genkey -out ca.key; {OWN_KEY}", "explicit curve"),
+        full(encoded("nombstr"), "name in ca.pem has an unsupported encoding"),
+        full(PSS_384, "requires SHA-1"),
+        full(f"{ROOT}; {MIDDLE.format(PSS_384)}; cat root.pem >> ca.pem", "use a key without restrictions"),
     ],
     ids=lambda value: "" if "openssl" in value else value[:40],
 )

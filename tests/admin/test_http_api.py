@@ -193,6 +193,7 @@ def test_every_reference_in_the_openapi_document_has_a_target():
             at = at[part]
 
 
+@pytest.mark.gate
 def test_the_schemas_of_the_openapi_document_are_valid_and_closed():
     for schema in document()["components"]["schemas"].values():
         jsonschema.Draft202012Validator.check_schema(schema)

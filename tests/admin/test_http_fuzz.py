@@ -32,6 +32,7 @@ BODIES = JSON | st.fixed_dictionaries(
 )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("path", CHANGES)
 def test_random_json_is_answered_as_documented(path):
     """`Admin.ask` checks the answer. A body that doesn't match the schema gets 400."""
@@ -49,6 +50,7 @@ def test_random_json_is_answered_as_documented(path):
     run()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", ["/", "/v1/log", "/v1/status", *ORIGINAL_CHANGES])
 def test_random_parameters_are_answered(path):
     _, admin = started(size=1)

@@ -40,6 +40,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     }
 
 
+@pytest.mark.gate
 def test_a_monitor_changes_nothing_and_reads_no_data_on_any_route():
     """The routes and their parameters come from the tables of the API."""
     cluster, admin = started(size=2, passive=1, token=TOKEN, monitor_token=MONITOR)
@@ -63,6 +64,7 @@ def test_a_monitor_changes_nothing_and_reads_no_data_on_any_route():
     assert [(node.raft.log.last_index, node.raft.term, node.raft.membership) for node in cluster.running()] == before
 
 
+@pytest.mark.gate
 def test_a_monitor_is_told_which_token_it_needs():
     _, admin = started(size=1, token=TOKEN, monitor_token=MONITOR)
     for path in ("/v1/log", "/stat"):

@@ -29,6 +29,7 @@ def state_of(cluster):
     return [(raft.term, raft.log.last_index, raft.membership, raft.role.name, raft.leader_id) for raft in rafts]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", [*CHANGES, *ORIGINAL_CHANGES])
 def test_only_post_changes_anything(path):
     """Original 29."""
@@ -56,6 +57,7 @@ def test_head_answers_like_get_without_the_body():
     assert state_of(cluster) == before
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", [*CHANGES, *ORIGINAL_CHANGES])
 def test_a_page_of_another_origin_cannot_change_anything(path):
     cluster, admin = started(size=2, passive=1)

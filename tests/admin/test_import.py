@@ -118,6 +118,7 @@ def rows(sql, machine=Club):
     return txraft.load_backup(machine, "club.backup").db.execute(sql)
 
 
+@pytest.mark.gate
 def test_rows_keep_their_values_and_rowids_and_no_trigger_fires(capsys):
     assert run() == 0
     assert rows("SELECT * FROM users ORDER BY id") == [(4, "ann", 1), (7, "bob", 2)]
@@ -173,6 +174,7 @@ def test_a_file_in_utf_16_with_other_pages_and_an_odd_name_is_read():
     assert rows("SELECT min(name), max(name) FROM users") == [("bob", "änn")]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("script", "message"),
     [
@@ -260,6 +262,7 @@ def test_a_file_that_is_no_intact_database_is_refused(directory, capsys, damage,
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("mistake", "status", "message"),
     [
@@ -292,6 +295,7 @@ READERS = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("reading", READERS)
 def test_a_link_to_a_backup_is_read_and_any_other_file_is_named(capsys, reading):
     assert run() == 0
@@ -371,6 +375,7 @@ def test_a_value_that_changes_its_meaning_gets_a_warning(capsys, column, values,
     assert warning.startswith(f"Warning: t.{column}: {values[0]!r} (and {len(values) - 1} more) {why}")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("column", "values"),
     [
@@ -420,6 +425,7 @@ def test_a_base_keeps_all_but_its_rows():
         assert (reader.outline().meta.last_index, reader.outline().meta.last_term) == (3, 5)
 
 
+@pytest.mark.gate
 def test_a_base_of_an_earlier_version_is_migrated_first():
     log = Log(Before.Later)
     log.call(Before.Later.join, "dora")
@@ -436,6 +442,7 @@ class Signed(Later):
         self.key = self.random.randbytes(16)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("base", [(), ("--base", "old.backup")])
 def test_each_import_draws_its_own_initial_values(base):
     save_base(Log(Before.Later), "signed/1")

@@ -68,6 +68,7 @@ def world(request, monkeypatch):
     return World()
 
 
+@pytest.mark.gate
 def test_the_printed_index_and_time_select_their_entry(world):
     world.write("three")
     assert world.calls() == ["one", "two", "three"]
@@ -77,6 +78,7 @@ def test_the_printed_index_and_time_select_their_entry(world):
     assert any("new leader" in each for each in world.calls("--all"))
 
 
+@pytest.mark.gate
 def test_a_pattern_is_a_text_or_an_expression_and_sees_the_whole_call(world):
     world.write("f(a * 2)", long := f"{'x' * 500}delete\n  from\x1b[2J\x9b\u202e{'y' * 500}")
     assert world.calls("--grep=F(a *") == world.calls("--grep=a * 2") == ["f(a * 2)"]
@@ -102,6 +104,7 @@ def test_an_uncommitted_entry_is_not_shown_and_no_leader_is_needed(world):
     assert (world.calls(), "knows no leader" in world.err.getvalue()) == (["one", "two"], True)
 
 
+@pytest.mark.gate
 def test_another_member_fills_a_gap_and_the_rest_is_named(world):
     world.purge(world.cluster.node(world.asked))
     assert (world.calls(), world.err.getvalue()) == (["one", "two"], "")
@@ -112,6 +115,7 @@ def test_another_member_fills_a_gap_and_the_rest_is_named(world):
     assert (world.calls("--since", world.lines()[-1].split()[1]), "still" in world.err.getvalue()) == (["three"], False)
 
 
+@pytest.mark.gate
 def test_following_outlives_its_server_and_repeats_nothing(world):
     following, clock = world.begin("-f", "-n1"), world.cluster.clock
     clock.callLater(1.5, world.leader.propose, b"three")

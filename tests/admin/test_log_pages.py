@@ -51,6 +51,7 @@ def assert_pages_begin_at(admin, first_index):
     assert [each["index"] for each in admin.operations.log(count=1000)["entries"]] == indexes[1:]
 
 
+@pytest.mark.gate
 def test_pages_reach_as_far_back_as_without_timed_snapshots_also_after_a_restart():
     world = after_work(log_keep_entries=5)
     assert_pages_begin_at(admin_of(world), 1)
@@ -63,6 +64,7 @@ def test_pages_reach_as_far_back_as_without_timed_snapshots_also_after_a_restart
     assert_pages_begin_at(admin_of(world), index - 4)
 
 
+@pytest.mark.gate
 def test_after_a_transfer_the_log_begins_at_that_snapshot():
     world = working_world(max_replay_time=500)
     late = roles(world)[-1]

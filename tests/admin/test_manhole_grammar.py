@@ -106,6 +106,7 @@ def test_a_refusal_does_not_repeat_what_was_typed():
             assert line not in str(error) and "h:1')" not in str(error)
 
 
+@pytest.mark.gate
 @given(st.text(alphabet=string.printable, max_size=80))
 def test_random_text_is_parsed_or_refused(line):
     try:
@@ -117,6 +118,7 @@ def test_random_text_is_parsed_or_refused(line):
         assert {type(value) for value in [*call.positional, *call.named.values()]} <= {str, int}
 
 
+@pytest.mark.gate
 @given(st.text(alphabet="add_server()[]{}'\"\\,.:*=@~ \t0123456789fbrx", max_size=60))
 def test_random_text_like_a_command_is_parsed_or_refused(line):
     test_random_text_is_parsed_or_refused.hypothesis.inner_test(line)

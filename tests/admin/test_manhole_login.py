@@ -43,6 +43,7 @@ def problem(path: str) -> str:
     return caught.value.problem
 
 
+@pytest.mark.gate
 def test_a_hash_matches_only_its_password():
     kept = PasswordHash.parse(str(PasswordHash.of(PASSWORD)))
     assert kept.matches(PASSWORD)
@@ -88,6 +89,7 @@ def test_a_missing_file_is_named(tmp_path):
     assert problem(path) == f"manhole_password_file: {path} cannot be read: No such file or directory"
 
 
+@pytest.mark.gate
 def test_setting_a_password_keeps_those_of_other_users(tmp_path):
     path = password_file(tmp_path)
     write_password(path, "bob", b"another one")
@@ -114,6 +116,7 @@ def test_only_the_owner_can_read_a_new_file(tmp_path):
     assert stat.S_IMODE(os.stat(path).st_mode) == 0o600
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "typed", "status", "said"),
     [
@@ -172,11 +175,13 @@ class TestGatekeeper:
         clock.advance(2)
         assert self.attempt(gatekeeper, USER.encode(), PASSWORD) == USER
 
+    @pytest.mark.gate
     def test_guessing_names_does_not_lock_out_other_users(self, gatekeeper):
         for number in range(5):
             self.attempt(gatekeeper, b"guess%d" % number, b"wrong")
         assert self.attempt(gatekeeper, USER.encode(), PASSWORD) == USER
 
+    @pytest.mark.gate
     def test_unknown_users_wait_as_long_as_known_ones(self, gatekeeper):
         answers = {
             user: [str(self.attempt(gatekeeper, user, b"wrong")) for _ in range(FREE_FAILURES + 1)]

@@ -69,12 +69,14 @@ class TestLogin:
         other.log_in()
         assert "Too many wrong passwords. Try again in 1 s." in other.wait("Too many")
 
+    @pytest.mark.gate
     def test_a_client_that_does_not_log_in_is_disconnected(self, telnet, cluster):
         cluster.run(LOGIN_S - 1)
         assert telnet.is_open
         telnet.wait("The login took too long. Connect again.", 2)
         assert not telnet.is_open
 
+    @pytest.mark.gate
     def test_a_logged_in_user_stays_connected(self, prompt, cluster):
         cluster.run(LOGIN_S + 1)
         assert prompt.is_open
@@ -97,6 +99,7 @@ class TestLogin:
         shown = telnet.type(b"alice\r\n" + PASSWORD + b"\r\nwhy\r\n")
         assert shown.endswith("txraft> why\nHealthy: nothing is pending.\ntxraft> ")
 
+    @pytest.mark.gate
     def test_no_command_runs_before_the_login(self, telnet):
         with log_texts() as texts:
             telnet.type(b"status()\r\nmembers()\r\n")
@@ -132,6 +135,7 @@ class TestLogin:
         telnet.wait("Wrong user or password.")
         assert telnet.type(b"alice\r\n") == "password: "
 
+    @pytest.mark.gate
     @pytest.mark.parametrize("seed", range(30))
     def test_random_bytes_do_no_harm(self, tmp_path, cluster, seed):
         """Before or after the login. At worst, this connection is closed."""
@@ -263,6 +267,7 @@ class TestCommands:
 
 
 class TestPastedChanges:
+    @pytest.mark.gate
     @pytest.mark.parametrize("mode", [AdminTerminal, PythonTerminal])
     def test_they_run_in_order_before_a_final_quit(self, tmp_path, cluster, mode):
         cluster.start("s3")

@@ -74,6 +74,7 @@ class TestHostKey:
         assert read_host_key(path) == made
         assert os.listdir(tmp_path) == ["manhole.key"]
 
+    @pytest.mark.gate
     @pytest.mark.parametrize(
         ("content", "mode", "words"),
         [

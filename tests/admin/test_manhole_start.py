@@ -132,6 +132,7 @@ def test_check_config_makes_no_host_key(tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["keys", "raft.conf"]
 
 
+@pytest.mark.gate
 def test_ssh_needs_its_extra_and_telnet_does_not(tmp_path):
     password_file(tmp_path)
     (tmp_path / "keys").write_text(KEY)

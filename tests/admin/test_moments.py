@@ -73,6 +73,7 @@ def test_nothing_is_guessed(texts, why):
             parse_target(text, NOW_S)
 
 
+@pytest.mark.gate
 def test_any_text_is_read_or_refused():
     rng, texts = random.Random(1), [text for each in TIMES.values() for text in each] + ["0001-01-01", "9999-12-31"]
     for _ in range(3000):

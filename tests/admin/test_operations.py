@@ -99,6 +99,7 @@ def test_the_warning_about_auto_join_names_only_servers_that_were_members():
     assert "list s3 in refused.txt" in warning
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("listed", "added", "is_noted"),
     [

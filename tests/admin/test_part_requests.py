@@ -21,6 +21,8 @@ from txraft.admin.cli import lock, raftctl
 from txraft.admin.cli.watchdog import Outcome
 from txraft.parts import Coordinator, Jobs
 
+pytestmark = pytest.mark.gate
+
 
 class Speed(enum.Enum):
     SLOW = 1

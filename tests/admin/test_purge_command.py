@@ -91,6 +91,7 @@ def test_a_server_that_is_added_meanwhile_is_purged_too():
     assert (operator.wait(purging), operator.purged()) == (0, ["s1", "s2", "s3", "s4"])
 
 
+@pytest.mark.gate
 def test_a_named_server_is_the_only_one():
     operator = Operator()
     assert (operator.purge(operator.followers[0]), operator.purged()) == (0, operator.followers[:1])
@@ -128,6 +129,7 @@ def test_a_snapshot_from_before_is_written_again():
     assert (after.index, after.taking.taken) == (before.index, before.taking.taken + 1)
 
 
+@pytest.mark.gate
 def test_a_snapshot_that_is_being_taken_does_not_count():
     operator = Operator()
     operator.cluster.servers[operator.leader_id].snapshot_seconds = lambda: 1.0
@@ -146,6 +148,7 @@ def test_a_follower_that_lags_waits_for_the_writes_before_the_command():
     assert (operator.purge(slow), operator.purged()) == (0, [slow])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(4))
 def test_writes_that_arrive_meanwhile_survive_a_crash_of_all(seed):
     operator, acknowledged = Operator(seed), []
@@ -217,6 +220,7 @@ def test_the_state_from_before_a_rebuild_stays_and_is_named():
     assert [path for path in operator.files(odd) if "before-rebuild" in path]
 
 
+@pytest.mark.gate
 def test_a_leader_keeps_its_files_while_a_server_needs_its_older_snapshot():
     operator = Operator()
     cluster, behind = operator.cluster, operator.followers[0]
@@ -231,6 +235,7 @@ def test_a_leader_keeps_its_files_while_a_server_needs_its_older_snapshot():
     assert len(operator.leader._store.snapshots.kept()) == 2
 
 
+@pytest.mark.gate
 def test_an_unconfirmed_member_drops_nothing(monkeypatch):
     show_code(monkeypatch)
     world = World(has_copies=False)

@@ -106,6 +106,7 @@ class UsageTests(OperatingTestCase):
         self.assertEqual(reconfigure.parse(["-s"]).server, ["localhost:29998"])
 
 
+@pytest.mark.gate
 def test_status_imports_nothing_that_only_servers_or_other_commands_need(tmp_path):
     program = "import sys; from txraft.admin.cli.raftctl import main; main(sys.argv[1:]); print(*sys.modules)"
     done = run([sys.executable, "-c", program, "status", "--server", f"127.0.0.1:{free_ports(1)[0]}"], tmp_path)

@@ -275,6 +275,7 @@ def test_a_balancer_that_is_down_is_reported_at_once(network):
     assert isinstance(network.result(network.client.check(), 0.1), Unreachable)
 
 
+@pytest.mark.gate
 def test_answers_of_other_servers_dont_hide_that_the_one_with_the_request_is_frozen(network):
     network.admins["s2"].operations.snapshot = Deferred
     taking = network.client.snapshot("s2")
@@ -284,6 +285,7 @@ def test_answers_of_other_servers_dont_hide_that_the_one_with_the_request_is_fro
     assert isinstance(network.result(taking, 12), NoAnswer)
 
 
+@pytest.mark.gate
 def test_a_request_outlasts_a_short_time_in_which_the_balancer_passes_over_its_server(network):
     network.admins["s2"].operations.snapshot = lambda: deferLater(network.clock, 5, lambda: {"last_index": 7})
     taking = network.client.snapshot("s2")

@@ -196,6 +196,7 @@ def test_a_recovery_is_durable():
     assert judge(server) == (True, "c.1.00000005")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("keep", ["none", "some", "all"])
 def test_a_crash_at_any_call_leaves_the_old_server_or_the_new_cluster(keep):
     """D02, D10."""
@@ -376,6 +377,7 @@ def test_recover_says_how_to_add_the_other_members(config, data, typed, capsys):
     assert "`raftctl add 127.0.0.1:29923 127.0.0.1:29924`" in capsys.readouterr().out
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("answer", ["", "\n", "yes\n", "Blue\n", "blue2\n"])
 def test_recover_changes_nothing_without_the_exact_cluster_name(config, data, typed, capsys, answer):
     before = data()

@@ -130,6 +130,7 @@ def test_each_failing_entry_is_found_although_the_machine_is_damaged_by_the_firs
     }
 
 
+@pytest.mark.gate
 def test_a_machine_that_ends_its_process_or_never_returns_is_found(monkeypatch):
     monkeypatch.setattr(failing, "PATIENCE_S", 0.5)
     assert Stopped(log=(OLD, commands(2, ["1", "exit", "crash", "hang", "2"]))).failing() == {
@@ -144,6 +145,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(failing, "NAMED_PATIENCE_S", 0.2)
 
 
+@pytest.mark.gate
 def test_a_named_entry_and_its_repetition_get_little_time_and_a_slow_one_gets_any(impatient, monkeypatch):
     monkeypatch.setattr(failing, "PATIENCE_S", 0.3)
     told = []
@@ -171,12 +173,14 @@ def with_evidence(before, evidence, after):
 PROOFS = pytest.mark.parametrize("proof", [checked(digests={"": b"x"}), in_session(7)], ids=["digest", "session"])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("named", [[], [range(2, 5)]])
 def test_a_slow_entry_that_a_server_has_applied_gets_any_time(impatient, monkeypatch, named):
     monkeypatch.setattr(failing, "PATIENCE_S", 0.2)
     assert [*with_evidence("slow", checked(digests={"": b"x"}), "hang").failing(*named)] == [4]
 
 
+@pytest.mark.gate
 @PROOFS
 def test_an_entry_that_a_server_has_applied_is_never_skipped(proof):
     with pytest.raises(CannotRecover, match=r"entry 2 doesn't hang: .* at entry 3, so .* has applied that entry"):
@@ -318,6 +322,7 @@ def write_log(config, words):
     store.close()
 
 
+@pytest.mark.gate
 def test_a_hanging_replay_ends_when_the_command_is_killed(config):
     write_log(config, ["tell and hang"])
     program = "import sys; from txraft.admin.cli.raftctl import main; main(sys.argv[1:])"
@@ -353,6 +358,7 @@ def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch
     assert [text for _, _, text in entries(recovered.runs)][1:4] == [b"1", b"", b"2"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("slot", "other", "is_kept"),
     [

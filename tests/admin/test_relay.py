@@ -89,6 +89,7 @@ def servers():
 # -- raftctl
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("line", "voters"),
     [
@@ -125,6 +126,7 @@ def test_a_backup_from_a_follower_that_lags_waits_for_the_leaders_index(servers,
     assert servers.result(backup)[0] == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "request_of",
     [
@@ -164,6 +166,7 @@ def test_an_address_that_leads_back_to_the_follower_gets_no_change(servers):
     assert servers.posts == ["s2:29998/v1/members/remove", "s2:29998/v1/members/remove?relay=true"]
 
 
+@pytest.mark.gate
 def test_another_cluster_at_the_advertised_addresses_gets_no_change(servers):
     other = Cluster(seed=2, size=3, passive=1)
     other.start()
@@ -184,6 +187,7 @@ def test_another_cluster_at_the_advertised_addresses_gets_no_change(servers):
     assert {each.partition("/")[0] for each in servers.posts} == {"s2:29998"}
 
 
+@pytest.mark.gate
 def test_a_removed_server_that_cannot_pass_a_request_on_says_that_it_was_removed(servers):
     servers.raftctl("remove s2")
     servers.report_down("s2", "s1")
@@ -196,6 +200,7 @@ def test_a_request_waits_for_the_next_leader_if_it_was_not_sent(servers):
     assert (servers.raftctl("remove s1")[0], servers.voters) == (0, "s2 s3")
 
 
+@pytest.mark.gate
 def test_a_request_is_not_repeated_if_the_leader_dies_in_the_middle(servers):
     adding = servers.begin("add s5")
     servers.wait(1)
@@ -205,6 +210,7 @@ def test_a_request_is_not_repeated_if_the_leader_dies_in_the_middle(servers):
     assert servers.posts == ["s2:29998/v1/members/add", "s2:29998/v1/members/add?relay=true"]
 
 
+@pytest.mark.gate
 def test_a_request_that_has_reached_the_leader_directly_is_never_relayed(servers):
     refuse = servers.elsewhere
 
@@ -228,6 +234,7 @@ def test_a_mistyped_address_is_reported_and_can_be_cancelled(servers):
     assert (servers.raftctl("add s4", seconds=1)[0], servers.voters) == (0, "s1 s2 s3 s4")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("line", ["add s3", "add s3 --plan", "add s3 s4", "replace s2 s3"])
 def test_adding_a_wiped_member_fails_and_says_how_to_repair_it(servers, line):
     servers.report_down("s1", "s3")
@@ -244,6 +251,7 @@ def test_adding_a_member_that_is_down_succeeds_with_a_warning(servers):
     assert status == 0 and "already a voter" in output and "has no link to the leader" in output
 
 
+@pytest.mark.gate
 def test_a_move_without_a_majority_names_recover(servers):
     servers.cluster.crash("s1")
     servers.cluster.crash("s3")

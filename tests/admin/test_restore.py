@@ -119,6 +119,7 @@ def test_restore_refuses_a_locked_directory():
     assert is_as_before(server)
 
 
+@pytest.mark.gate
 def test_a_backup_damaged_after_its_check_leaves_nothing():
     """The backup may be on a bad medium, so it is checked again while it is copied."""
     data, _ = encoded(SAVED, CHUNKS)
@@ -134,6 +135,7 @@ def test_a_backup_damaged_after_its_check_leaves_nothing():
 # -- on a disk that crashes and fails
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("keep", ["none", "some", "all"])
 def test_after_a_crash_a_server_starts_only_with_the_whole_state(keep):
     """D02, S07."""
@@ -266,6 +268,7 @@ def store_of(conf):
     return make_store(load_config(str(conf), (), str), InlineWriter(), InlineWriter())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("founder", ["", "servers=127.0.0.1:29922\n"])
 def test_restore_creates_a_directory_from_which_the_server_starts(conf, backup, capsys, founder):
     conf.write_text(CONFIG + founder)
@@ -304,6 +307,7 @@ def test_restore_takes_the_server_from_the_variables_of_a_container(tmp_path, ba
     assert (recovered.identity.server_id, recovered.snapshot.meta.last_index) == ("10.0.0.9:29922", 70)
 
 
+@pytest.mark.gate
 def test_restoring_twice_gives_two_different_clusters(tmp_path, backup):
     ids = set()
     for name in ("a", "b"):
@@ -346,6 +350,7 @@ def test_a_backup_that_no_cluster_can_have_is_refused(conf, tmp_path, capsys, ch
     assert not (tmp_path / "raft-data").exists()
 
 
+@pytest.mark.gate
 def test_the_check_of_a_backup_keeps_no_database_in_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(pages, "MAX_MEMORY_BYTES", 0)
     log, blank = Log(Shop), Log(Shop).replica
@@ -417,7 +422,7 @@ def test_without_raft_conf_the_new_server_has_the_state_machine_of_the_backup(tm
     store.close()
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_every_damaged_or_truncated_backup_is_refused_with_the_offset(conf, tmp_path, capsys):
     """S11."""
     data, _ = encoded(SAVED, CHUNKS)

@@ -36,6 +36,7 @@ def two_seeds(tmp_path_factory) -> tuple[str, pathlib.Path]:
     return output.getvalue(), ledger
 
 
+@pytest.mark.full
 def test_simulate_prints_totals_and_adds_them_to_a_ledger(two_seeds, tmp_path, capsys):
     ledger = pathlib.Path(shutil.copy(two_seeds[1], tmp_path))
     assert main(["simulate", "--seed", "2", "--jobs", "1", "--ledger", str(ledger)]) == 0
@@ -54,6 +55,7 @@ def test_simulate_prints_totals_and_adds_them_to_a_ledger(two_seeds, tmp_path, c
     assert totals.reached.total() == sum(sum(line["reached"].values()) for line in lines)
 
 
+@pytest.mark.gate
 def test_the_ledger_names_the_seeds_that_failed(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "examples" / "lottery")
     ledger = tmp_path / "ledger.jsonl"
@@ -61,6 +63,7 @@ def test_the_ledger_names_the_seeds_that_failed(tmp_path, monkeypatch):
     assert json.loads(ledger.read_text())["failed_seeds"] == {"0": "StateDiverged: two replicas differ in a result"}
 
 
+@pytest.mark.gate
 def test_our_own_simulation_names_what_was_never_reached(tmp_path, capsys):
     ledger = tmp_path / "ledger.jsonl"
     assert simulate.main(["--seeds", "1", "--jobs", "1", "--ledger", str(ledger)]) == 0
@@ -70,7 +73,7 @@ def test_our_own_simulation_names_what_was_never_reached(tmp_path, capsys):
     assert f"{len(EVERYTHING) - len(names)} of {len(EVERYTHING)} outcomes and rows" in output
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_documented_command_finds_no_violation(capsys):
     assert main(shlex.split(command("raftctl simulate --seeds"))[1:]) == 0
     assert "violations" in capsys.readouterr().out
@@ -82,19 +85,20 @@ def run_raftctl(line: str, cwd: pathlib.Path, *paths: pathlib.Path) -> subproces
     return subprocess.run(words, cwd=cwd, env=environment(*paths), capture_output=True, text=True)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_counter_example_passes(tmp_path):
     ran = run_raftctl(command("raftctl simulate --machine counter"), tmp_path, ROOT / "examples" / "counter")
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_bank_example_passes():
     where, line = command("cd examples/bank && raftctl simulate").split(" && ")
     ran = run_raftctl(line, ROOT / where.removeprefix("cd "))
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+@pytest.mark.full
 def test_the_documented_bug_is_found_as_the_page_shows():
     """Names and numbers depend on the seed, and change with the simulation, so they aren't compared."""
     where, line = command("cd examples/lottery && raftctl simulate").split(" && ")
@@ -113,13 +117,13 @@ def without_particulars(line: str) -> str:
     )
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_corrected_example_passes():
     ran = run_raftctl("raftctl simulate --machine lottery_mended:plugin --seeds 20", ROOT / "examples" / "lottery")
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_examples_test_passes():
     lottery = ROOT / "examples" / "lottery"
     words = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_lottery.py"]
@@ -127,7 +131,7 @@ def test_the_examples_test_passes():
     assert "1 passed" in ran.stdout, ran.stdout + ran.stderr
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_several_processes_give_the_same_totals_as_one(two_seeds, tmp_path):
     assert main(["simulate", "--seeds", "2", "--jobs", "2", "--ledger", str(tmp_path / "ledger")]) == 0
     totals = []
@@ -137,6 +141,7 @@ def test_several_processes_give_the_same_totals_as_one(two_seeds, tmp_path):
     assert totals[0] == totals[1]
 
 
+@pytest.mark.full
 def test_a_violation_is_printed_and_saved_as_a_script(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(Follower, "_match_index", property(lambda self: self.proved_index))
     arguments = ["--profile", "full-logs", "--seeds", "6", "--jobs", "1", "--scripts", str(tmp_path / "scripts")]
@@ -162,7 +167,7 @@ def run_test(path: pathlib.Path, runner: str, *paths: pathlib.Path) -> subproces
     return subprocess.run(words, cwd=path.parent, env=environment(*paths), capture_output=True, text=True)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_bug_in_a_state_machine_is_saved_as_a_test(tmp_path):
     lottery = ROOT / "examples" / "lottery"
     line = f"raftctl simulate --machine lottery:plugin --seeds 2 --scripts {tmp_path}"
@@ -191,6 +196,7 @@ def test_a_machine_that_cannot_be_simulated_is_refused_in_one_line(capsys):
         assert error.count("\n") == 1, error
 
 
+@pytest.mark.full
 def test_a_run_without_an_observer_is_the_same_run_and_has_the_rows_of_its_checks(monkeypatch):
     observed = run_seed(1, "calm")
     monkeypatch.setattr(Simulation, "make_observer", None)

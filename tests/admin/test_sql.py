@@ -35,6 +35,8 @@ from txraft.typed.model.parts import layout_of
 from txraft.typed.port import _entries
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 
 class Site:
     """Three servers. raftctl asks a follower first."""

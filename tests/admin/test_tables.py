@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from txraft.admin import tables
@@ -66,6 +67,7 @@ class AnswerTests(SynchronousTestCase):
         for fact in ("role        leader", "\ncluster     ", "Healthy: all 3 voters are up.", "uptime      "):
             self.assertIn(fact, text)
 
+    @pytest.mark.gate
     def test_status_shows_log_size_newest_snapshot_and_transfers(self) -> None:
         cluster, found = operations()
         text = "\n".join(tables.status(found.status()))

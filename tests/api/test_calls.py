@@ -84,6 +84,7 @@ def bank():
     return serving(Bank)
 
 
+@pytest.mark.gate
 def test_any_server_answers_commands_and_queries():
     ports = serving(Bank, 3)
     assert [ports.ask("POST", DEPOSIT, FIVE, at=name).json for name in ports.cluster.ids] == [5, 10, 15]
@@ -189,6 +190,7 @@ def test_the_commas_of_a_text_are_no_values():
     assert serving(Awkward).ask("POST", "/call/anything", {"value": value}).json == value
 
 
+@pytest.mark.gate
 def test_the_exception_of_a_command_comes_without_the_lines_of_the_server(bank):
     response = bank.ask("POST", DEPOSIT, {"account": "ann", "amount": 101})
     assert response.problem == (409, "raised")

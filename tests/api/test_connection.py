@@ -86,6 +86,7 @@ def test_a_body_may_come_in_chunks_and_byte_by_byte(ports):
 SEVEN = b'Content-Length: 11\r\n\r\n{"value":7}'
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "request_",
     [

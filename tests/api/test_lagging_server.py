@@ -8,6 +8,8 @@ import pytest
 from tests.support.busy_site import BusySite, Mill
 from txraft.typed.calls.methods import encode_call
 
+pytestmark = pytest.mark.gate
+
 
 def post_during(site, seconds):
     """Send HTTP commands to the follower, ten per second, and return them."""

@@ -15,6 +15,8 @@ from txraft.node.requests import tunnels
 from txraft.sessions.users import ChangeKind
 from txraft.util.presence import Presence, presence_of
 
+pytestmark = pytest.mark.gate
+
 SELL, RECEIPTS = "/call/sell", "/call/all_receipts"
 EVENTS = {"Accept": "text/event-stream"}
 
@@ -204,6 +206,7 @@ def test_a_leader_that_stays_silent_is_given_up():
     assert site.begin("POST", SELL, sale()).wait(7).problem == (504, "outcome_unknown")
 
 
+@pytest.mark.full
 def test_a_request_waits_as_for_any_answer_and_is_never_passed_on_twice():
     site = Site()
     site.world.node(site.world.leader()).why_not_serving = site.world.node("s1").why_not_serving

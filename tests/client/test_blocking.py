@@ -175,6 +175,7 @@ def test_an_attempt_that_is_noticed_late_gets_no_more_time(client: _Client) -> N
     assert client.protocol.ready(CONNECT_S + 0.2).disconnect
 
 
+@pytest.mark.gate
 def test_a_connection_without_with_stays_open(client: _Client) -> None:
     bank = connect(Bank, client.settings.servers)
     gc.collect()
@@ -185,6 +186,7 @@ def test_a_connection_without_with_stays_open(client: _Client) -> None:
         bank.deposit("ann", 1)
 
 
+@pytest.mark.gate
 def test_the_timeout_also_counts_while_other_threads_call() -> None:
     """Else the threads of a web server would wait for each other's timeouts while the cluster is down."""
     with socket.socket() as unused:

@@ -123,6 +123,7 @@ def costs(machine, method, args, kwargs, in_flight, directory):
     return {name: round(min(each[name] for each in rounds) / in_flight, 1) for name in LAYERS}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("machine", "method", "args", "kwargs", "in_flight", "budget"),
     [
@@ -144,6 +145,7 @@ def test_a_call_stays_within_its_budget(monkeypatch, tmp_path, machine, method, 
     assert_within([found[name] for name in LAYERS], budget)
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_an_embedded_query_takes_two_turns_of_the_loop(tmp_path):
     """In one, the server answers. In the other, the caller's task goes on."""

@@ -57,6 +57,7 @@ class Program:
         return self.results() == list(range(1, self.calls + 1))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_program_calls_its_own_server_without_the_network(leads):
     program = Program(leads)
@@ -85,6 +86,7 @@ def test_commands_that_the_own_server_has_taken_run_once_although_it_fails(leads
     assert program.wires and program.own_id not in program.wires
 
 
+@pytest.mark.gate
 def test_a_program_leaves_its_server_while_that_is_cut_off_and_comes_back():
     program = Program()
     program.work(1)
@@ -98,6 +100,7 @@ def test_a_program_leaves_its_server_while_that_is_cut_off_and_comes_back():
     assert program.wires == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("state", ["restriction", "refuses_clients"])
 def test_an_own_server_that_must_not_serve_gives_no_result(state):
     program = Program(leads=False)

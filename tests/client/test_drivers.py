@@ -248,6 +248,7 @@ def test_wrong_calls_are_refused_at_once() -> None:
             bank.total = 5
 
 
+@pytest.mark.gate
 def test_the_event_loop_may_have_transports_of_its_own() -> None:
     """Those of uvloop don't have asyncio's classes."""
     transport: Any = StringTransport()

@@ -26,6 +26,8 @@ from txraft.typed.model.numbering import SUSPECT, Numbering, encode_meanings, ma
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import migration_entries
 
+pytestmark = pytest.mark.gate
+
 SHOP = """
 from txraft import Machine, command, migration, query
 from txraft.parts import Jobs
@@ -140,7 +142,7 @@ def is_active(shops, module):
 
 @pytest.mark.parametrize("client", ["ahead", "behind", "behind a migration"])
 @pytest.mark.parametrize(
-    "edit", [pytest.param(it, marks=() if it in (SORTED, RENAMES[0]) else pytest.mark.slow) for it in EDITS], ids=str
+    "edit", [pytest.param(it, marks=() if it in (SORTED, RENAMES[0]) else pytest.mark.gate) for it in EDITS], ids=str
 )
 def test_a_value_keeps_its_meaning_or_the_call_fails(load, edit, client):
     old, new = load(edit.old.source + SHOP), load(edit.new.source + SHOP)
@@ -179,7 +181,6 @@ def test_connections_that_stay_open_through_a_migration_follow_the_switch(load, 
     assert shops.network.wires == wires
 
 
-@pytest.mark.slow
 def test_a_tuple_that_was_reordered_under_release_0_13_has_no_mark_and_is_still_checked(load):
     old = load(REORDERED.old.source + SHOP)
     shops, new = Shops(old, size=1), migrating(load, REORDERED, old)
@@ -270,7 +271,6 @@ class Shop(Machine):
         ("Other", {"DRAFT": 1, "OPEN": 2, "PAID": 3, "CLOSED": 4}, False),
     ],
 )
-@pytest.mark.slow
 def test_a_partial_copy_of_the_class_is_refused_only_if_it_would_misread(load, name, members, works):
     shops = Shops(load(SORTED.old.source + SHOP), size=1)
     stub = load(STUB.format(declaration=f"{name} = Enum({name!r}, {members})", name=name))
@@ -494,7 +494,6 @@ def test_a_standby_s_clients_are_judged_by_the_class_that_answers(rollout):
 
 
 @pytest.mark.parametrize("name", ["pay", "status"])
-@pytest.mark.slow
 def test_a_standby_s_busy_client_misreads_nothing_at_the_switch(rollout, name):
     old, results = rollout.old, []
     rollout.world.deploy("s1", rollout.new)
@@ -511,7 +510,6 @@ def test_a_standby_s_busy_client_misreads_nothing_at_the_switch(rollout, name):
     assert {rollout.end(old, name, [each]) for each in results} - {OutcomeUnknown} == {"PAID", UpgradePending}
 
 
-@pytest.mark.slow
 def test_a_standby_s_client_with_the_right_class_asks_once_for_each_method(rollout, load):
     world = rollout.world
     world.deploy("s1", load(TILL.format(members="OPEN PAID LOST")))
@@ -525,7 +523,6 @@ def test_a_standby_s_client_with_the_right_class_asks_once_for_each_method(rollo
 
 
 @pytest.mark.parametrize("names", [["pay"], ["pay", "count"] * 20], ids=["alone", "in a pack"])
-@pytest.mark.slow
 def test_a_command_that_may_have_run_is_never_said_to_have_had_no_effect(rollout, names):
     old, network = rollout.old, rollout.network
     assert rollout.call(old, "count") == 0
@@ -545,7 +542,6 @@ def test_a_command_that_may_have_run_is_never_said_to_have_had_no_effect(rollout
         assert found is errors[name] if name in errors else found >= 20
 
 
-@pytest.mark.slow
 def test_a_command_that_ran_before_a_migration_gets_its_original_result(load):
     old = load(SORTED.old.source + SHOP)
     shops, outcomes = Shops(old, size=1), []
@@ -590,7 +586,6 @@ def test_a_standby_with_other_types_may_take_over_at_any_time_so_each_attempt_is
     assert first.body == calls.by_id[calls.begin(QUERY, plain, 0, None)].body == marked(plain, SUSPECT)
 
 
-@pytest.mark.slow
 def test_a_watch_through_a_standby_ends_at_the_switch(rollout):
     old, outcomes = rollout.old, []
     rollout.world.deploy("s1", rollout.new)

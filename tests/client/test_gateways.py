@@ -60,6 +60,7 @@ class Gateway(Site):
         self.network.reset(lambda wire: True)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("failures", [0, 2])
 def test_a_client_returns_to_its_gateway_at_once(role, failures):
@@ -81,6 +82,7 @@ def test_a_client_does_not_wait_for_the_members_while_its_gateway_restarts():
     assert site.has_deposits(2, 0.6)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("offers", range(4))
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_frozen_server_costs_a_second_and_a_little_more_each_time_that_the_gateway_offers_it(role, offers):
@@ -92,6 +94,7 @@ def test_a_frozen_server_costs_a_second_and_a_little_more_each_time_that_the_gat
     assert site.has_deposits(2, 1 + 0.7 * offers)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("offers", [0, 1])
 def test_a_client_whose_connection_has_timed_out_returns_to_its_gateway(offers):
     site = Gateway()
@@ -123,6 +126,7 @@ def test_a_client_asks_its_gateway_again_if_a_connection_gets_no_greeting(is_new
     assert site.has_deposits(2, 1.7)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("offers", [0, 2])
 def test_a_client_leaves_a_follower_that_is_behind_and_its_command_runs_once(offers):
     site = Gateway()

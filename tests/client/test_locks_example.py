@@ -61,6 +61,7 @@ class Owner:
         clock.callLater(rng.choice((0.3, 0.3, 2.5)) * LEASE_S, self._ask)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(1, 3))
 def test_a_lock_never_has_two_owners_while_leaders_crash_and_clocks_jump(seed: int) -> None:
     cluster = Cluster(seed, machine=lambda: TypedStateMachine(Locks))
@@ -175,6 +176,7 @@ def test_a_body_that_outlasts_its_lock_is_no_success(way: str) -> None:
         asyncio.run(main())
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_the_lock_survives_the_leader_and_passes_on_from_a_dead_owner(tmp_path: pathlib.Path) -> None:
     async def use(addresses: str) -> None:

@@ -34,6 +34,7 @@ def address():
         yield address.replace("127.0.0.1", "bank.test")
 
 
+@pytest.mark.gate
 def test_a_look_up_that_outlasts_its_attempt_serves_a_later_one(kind, names, address, monkeypatch):
     monkeypatch.setattr("txraft.client.connection.CONNECT_S", 0.1)
     attempts, connect = [], ClientProtocol._connect
@@ -78,6 +79,7 @@ def test_a_link_local_address_keeps_its_interface(kind, host, names, address, mo
     assert {to[1:] for to in dialled} == {(port, 0, socket.if_nametoindex(LOOPBACK))}
 
 
+@pytest.mark.gate
 def test_a_call_ends_at_its_timeout_and_blames_the_name_server(kind, names, address):
     names.answers.clear()
     with kind(address, 0.1) as deposit, pytest.raises(Unavailable, match=r"name server didn't answer for bank\.test"):
@@ -85,6 +87,7 @@ def test_a_call_ends_at_its_timeout_and_blames_the_name_server(kind, names, addr
     assert names.asked == ["bank.test"]
 
 
+@pytest.mark.gate
 def test_the_next_address_of_a_name_is_tried_if_the_first_server_is_frozen(kind, names, monkeypatch):
     """Each server has a port of its own here, which a real name server can't tell."""
     accepted = []

@@ -279,6 +279,7 @@ def packs_of(cluster):
     return [calls_in(entry.command) for entry in entries if type(entry) is SessionPack]
 
 
+@pytest.mark.gate
 def test_each_call_has_its_own_exception_and_its_own_64_kib():
     cluster, network = started()
     client = network.client(machine=Ledger)
@@ -292,6 +293,7 @@ def test_each_call_has_its_own_exception_and_its_own_64_kib():
     assert isinstance(packed[2], AnswerNotKept) and result_of(Ledger.fill, packed[3]) == bytes(longest)
 
 
+@pytest.mark.gate
 def test_the_longest_answer_passes_through_a_snapshot():
     cluster, network = started()
     client = network.client(machine=Ledger)
@@ -322,6 +324,7 @@ def test_a_pack_has_a_limit_of_calls_and_a_follower_forwards_it_in_one_message()
     assert [*map(len, packs_of(cluster))] == [MAX_PACK_CALLS, 2]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_under_faults_each_call_does_what_its_caller_was_told(seed):
     cluster, network = started(seed, snapshot_log_bytes=8 << 10)

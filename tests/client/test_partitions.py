@@ -53,6 +53,7 @@ def test_a_client_that_reaches_no_other_server_is_served_as_soon_as_its_own_has_
     assert not site.cluster.node(site.follower).isolation.is_cut_off
 
 
+@pytest.mark.gate
 def test_a_client_looks_around_ever_less_often_while_no_server_has_a_leader():
     site = Site()
     site.cluster.network.partition(*[[each] for each in site.cluster.servers])
@@ -62,6 +63,7 @@ def test_a_client_looks_around_ever_less_often_while_no_server_has_a_leader():
     assert 3 <= len(site.network.attempts) <= 9
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_an_ordinary_election_sends_no_client_away(seed):
     site = Site(seed)

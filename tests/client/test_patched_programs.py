@@ -15,7 +15,7 @@ from tests.support.socket_server import answer, listening
 from txraft.admin.cli.certs import write_certificates
 from txraft.net.client_tls import own_files
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 CLIENT = """
 import os, socket, sys

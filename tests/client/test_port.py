@@ -322,6 +322,7 @@ def connect_to(node: Any) -> Client:
     return client
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("way", ["together", "single", "stale"])
 def test_queries_wait_while_their_client_has_much_to_read_and_delay_no_other(monkeypatch: Any, way: str) -> None:
     asked: list[bytes] = []
@@ -422,6 +423,7 @@ def test_a_lost_connection_ends_many_watches_over_several_turns(monkeypatch: Any
     assert not client.protocol._watches
 
 
+@pytest.mark.gate
 def test_too_many_or_too_long_watches_are_refused(monkeypatch: Any) -> None:
     monkeypatch.setattr(port, "MAX_WATCH_BYTES", 10)
     client = Client()

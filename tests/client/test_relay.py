@@ -17,6 +17,8 @@ from txraft.typed import port, relay
 from txraft.typed.calls.prefixes import UPGRADE
 from txraft.util.presence import Presence, presence_of
 
+pytestmark = pytest.mark.gate
+
 RECEIPTS = first.Till.all_receipts
 
 

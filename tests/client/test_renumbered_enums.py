@@ -12,6 +12,8 @@ from txraft.typed.calls.wire import digest
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions import migration_entries
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture
 def load(tmp_path, monkeypatch):
@@ -47,6 +49,7 @@ class World(Shops):
         return self.outcome(module, probe_of(self.client(module).methods[module.Shop.mails.put]))[:1] != b"?"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("members", [SWAPPED, INSERTED])
 def test_only_clients_with_the_active_numbers_get_through(load, members):
     old = load(OLD)

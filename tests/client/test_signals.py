@@ -54,6 +54,7 @@ def interrupt():
     signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", [blocking, of_helpers])
 @pytest.mark.parametrize("error", ERRORS, ids=repr)
 def test_it_arrives_while_a_call_waits_for_the_server(kind, error):

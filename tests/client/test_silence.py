@@ -36,6 +36,7 @@ def reads(site, client, within_s):
     return site.cluster.run_until(lambda: answers, within_s)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(4))
 def test_a_command_leaves_a_frozen_leader_within_a_second_and_counts_once(seed):
     site = Site(seed)

@@ -11,6 +11,7 @@ from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_every_command_is_carried_out_once_while_servers_crash_and_connections_break(seed: int) -> None:
     cluster = Cluster(seed, machine=lambda: TypedStateMachine(Bank))
@@ -65,6 +66,7 @@ def test_a_follower_forwards_many_commands_although_few_fit_into_a_message() -> 
     assert result_of(Bank.deposit, outcomes[-1]) == 60
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(2))
 def test_a_watch_ends_at_the_last_value_and_never_goes_back(seed: int) -> None:
     cluster = Cluster(seed, machine=lambda: TypedStateMachine(Bank))

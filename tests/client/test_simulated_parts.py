@@ -19,6 +19,8 @@ from txraft.typed.calls.wire import digest
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 
 class World:
     """A cluster in which each server can have another class."""
@@ -231,6 +233,6 @@ def test_a_call_can_have_a_shorter_timeout_than_its_client() -> None:
     assert not world.client._limits
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_simulation_runs_a_machine_with_parts() -> None:
     assert simulate("tests.support.parts:Shop", seeds=1).seeds == 1

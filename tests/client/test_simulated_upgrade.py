@@ -33,6 +33,7 @@ class Bank(client_bank.Bank):
         return self.withdrawn
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(2))
 def test_no_call_fails_and_a_new_command_works_when_all_servers_have_it(seed: int) -> None:
     classes: dict[str, type[client_bank.Bank]] = {}

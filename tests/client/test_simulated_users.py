@@ -42,6 +42,7 @@ def change(cluster: Cluster, wanted: UserChange) -> None:
     assert cluster.run_until(lambda: done == [None])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_no_server_ever_takes_a_command_of_a_client_without_the_right(seed: int) -> None:
     """Not even in its first moments after a start, when it has only a part of its log."""

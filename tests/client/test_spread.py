@@ -23,6 +23,8 @@ from txraft.testing.checks.models import Counter as CounterModel
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 ALL = "s1:1,s2:1,s3:1"
 NAME = "cluster"
 RETURN_S = MAX_RETURN_S + 3

@@ -206,6 +206,7 @@ def test_a_callback_that_asks_again_neither_overflows_the_stack_nor_holds_the_tu
     assert client.link is None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_embedded", [False, True])
 def test_rights_hold_as_far_as_the_server_knows_them(is_embedded):
     world = World()
@@ -229,6 +230,7 @@ def test_rights_hold_as_far_as_the_server_knows_them(is_embedded):
         world.call(informed, BALANCE, "ann")
 
 
+@pytest.mark.gate
 def test_a_server_answers_from_the_old_state_while_it_migrates(monkeypatch):
     monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
     world = World(bank_v1.Bank)

@@ -17,6 +17,8 @@ from tests.support.literal_operator import LiteralOperator
 from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.troubled_pair import CONDITIONS, PAIRS, TroubledPair, show_links
 
+pytestmark = pytest.mark.background
+
 LEADERS = ("first", "second", "none")
 
 QUICK = {
@@ -29,10 +31,11 @@ QUICK = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("first", "second", "leader"),
     [
-        pytest.param(*pair, leader, marks=() if (*pair, leader) in QUICK else pytest.mark.soak)
+        pytest.param(*pair, leader, marks=() if (*pair, leader) in QUICK else pytest.mark.full)
         for pair in PAIRS
         for leader in LEADERS
     ],

@@ -12,16 +12,19 @@ import pytest
 from tests.support.simulated_deployments import show_code
 from tests.support.troubled_site import CONDITIONS, TroubledSite
 
+pytestmark = pytest.mark.background
+
 LIMITS = {"frozen": {"HTTP": "no answer"}}
 """The cells that fail, as the manual says."""
 
 QUICK = {("replaying", "follower"), ("slow disk", "leader"), ("hung disk", "follower")}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("condition", "role"),
     [
-        pytest.param(condition, role, marks=() if (condition, role) in QUICK else pytest.mark.soak)
+        pytest.param(condition, role, marks=() if (condition, role) in QUICK else pytest.mark.full)
         for condition in CONDITIONS
         for role in ("follower", "leader")
     ],

@@ -58,6 +58,7 @@ def test_a_wrong_timeout_is_refused(timeout):
         within(Bank.deposit, timeout)
 
 
+@pytest.mark.gate
 def test_only_a_command_or_query_can_have_a_timeout():
     cluster = InMemory(Town)
     town = cluster.connect()

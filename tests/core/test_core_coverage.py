@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.background
 
 ROOT = pathlib.Path(__file__).parents[2]
 LEAST_PERCENT = 95
@@ -67,6 +67,7 @@ measured.report(show_missing=True, skip_covered=True)
 """
 
 
+@pytest.mark.full
 def test_the_simulation_takes_95_percent_of_the_branches_of_the_core(tmp_path):
     """The checks say nothing about a branch that no run takes. `pytest -rP` lists these branches."""
     run = subprocess.run(

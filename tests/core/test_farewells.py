@@ -356,6 +356,7 @@ def test_a_removed_server_with_a_new_disk_is_told_that_it_was_not_added_again():
     assert [(contact.server_id, contact.incarnation) for contact in contacts(leader)[1:]] == [("2", 23)]
 
 
+@pytest.mark.gate
 def test_a_learner_removed_while_it_was_down_learns_of_it_after_a_restart():
     """M09."""
     cluster, leader = with_learner()
@@ -369,6 +370,7 @@ def test_a_learner_removed_while_it_was_down_learns_of_it_after_a_restart():
     assert "s4" not in leader.raft.leader().progress, "the leader still replicates to the removed server"
 
 
+@pytest.mark.gate
 def test_a_learner_removed_while_it_was_partitioned_learns_of_it_afterwards():
     """M09: also if the leader joined the cluster later."""
     cluster, leader = with_learner()
@@ -383,6 +385,7 @@ def test_a_learner_removed_while_it_was_partitioned_learns_of_it_afterwards():
     assert cluster.run_until(lambda: role(cluster, "s4") == "removed", 5)
 
 
+@pytest.mark.gate
 def test_a_server_learns_of_its_removal_although_all_that_it_knows_were_removed():
     """M09."""
     cluster = Cluster(seed=1, passive=1)
@@ -397,6 +400,7 @@ def test_a_server_learns_of_its_removal_although_all_that_it_knows_were_removed(
     assert cluster.run_until(lambda: role(cluster, away) == "removed", 5)
 
 
+@pytest.mark.gate
 def test_a_server_that_died_while_it_was_added_learns_that_the_others_have_given_up():
     """M09: it had the cluster's snapshot on disk, but not the cluster's id."""
     cluster = Cluster(seed=1, passive=1)

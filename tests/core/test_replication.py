@@ -407,6 +407,7 @@ class TestConflictHint:
         """R20, original 12."""
         assert refusals_until_equal("4:x " * 50, "2:a " * 30 + "3:b " * 30) <= 3
 
+    @pytest.mark.gate
     def test_random_logs_agree_after_at_most_one_refusal_for_each_term(self):
         """R20."""
         for seed in range(300):

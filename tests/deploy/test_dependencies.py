@@ -7,6 +7,8 @@ from tests.support.tills import priced
 from txraft.core.change import Change
 from txraft.deploy.rules import recording
 
+pytestmark = pytest.mark.gate
+
 THREE, FIVE = {"price": "3"}, {"price": "5"}
 
 
@@ -25,6 +27,7 @@ def deploy(world, name, files):
     world.deploy(name, priced)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("old", "new", "totals"), [(THREE, FIVE, (3, 8)), ({}, FIVE, (1, 6)), (THREE, {}, (3, 4))])
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_a_changed_added_or_removed_file_is_a_deployment(old, new, totals, end):
@@ -67,6 +70,7 @@ def test_a_file_that_each_host_has_changed_in_its_own_way_stops_nothing():
     assert recorded(world) == THREE | {"host": ""}
 
 
+@pytest.mark.full
 def test_replacing_the_servers_by_ones_with_a_new_file_is_a_deployment():
     world = shop(passive=3)
     for sold, (old, new) in enumerate([("s1", "s4"), ("s2", "s5"), ("s3", "s6")], 1):
@@ -93,6 +97,7 @@ def test_an_initial_member_that_has_missed_the_switch_is_no_new_member():
     assert recorded(world) == FIVE and not world.serves("s3")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("files", "serves"), [(THREE | {"host": "b"}, True), (FIVE, False)])
 def test_a_file_that_stays_different_stops_counting_unless_it_changes_the_state(monkeypatch, files, serves):
     monkeypatch.setattr(recording, "HOST_FILES_S", 5)

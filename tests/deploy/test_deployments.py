@@ -12,6 +12,8 @@ from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
 
+pytestmark = pytest.mark.gate
+
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
 
 
@@ -155,6 +157,7 @@ def test_a_crash_forgets_the_clean_stop_before_it():
     world.wait(lambda: world.node("s1").failure)
 
 
+@pytest.mark.full
 def test_after_a_crash_of_all_no_server_serves_or_takes_a_snapshot_until_the_operator_decides():
     world = with_a_past()
     world.kill(*world.ids)
@@ -192,6 +195,7 @@ def test_one_clean_stop_is_enough_for_the_servers_that_crashed():
     assert snapshots_received(world) == 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("code", "amounts"), [(capped, [1, 7]), (guarded, [7, 5000]), (renamed, [7, 5000])])
 def test_a_rolling_deployment_under_load_serves_all_the_time(code, amounts):
     world = with_a_past()
@@ -231,6 +235,7 @@ def test_a_rollout_waits_for_a_check_after_the_start():
     world.wait(lambda: "code_differs" in world.reasons("s1"), 1)
 
 
+@pytest.mark.full
 def test_a_minority_with_the_active_code_leads_and_is_right():
     world = with_a_past()
     for name in ("s1", "s2"):
@@ -259,6 +264,7 @@ def test_a_server_on_standby_does_not_keep_the_leadership_while_one_with_the_act
     assert world.sell(5000) == 10_020
 
 
+@pytest.mark.full
 def test_the_loss_of_the_last_server_with_the_active_code_stops_the_cluster_until_it_is_back():
     world = with_a_past()
     for name in ("s1", "s2"):
@@ -275,6 +281,7 @@ def test_the_loss_of_the_last_server_with_the_active_code_stops_the_cluster_unti
     world.check(capped)
 
 
+@pytest.mark.full
 def test_a_server_on_standby_keeps_its_log_short():
     world = World(snapshot_log_bytes=20_000, check_percent=0)
     world.deploy("s1", capped)
@@ -328,6 +335,7 @@ def test_a_new_member_with_changed_code_is_not_judged_by_calls_from_before_it_ca
     world.wait(lambda: "code_differs" in world.reasons("s4"), 10)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("delay_s", [0, 0.05, 0.165])
 def test_the_last_two_servers_with_the_old_code_may_stop_together(delay_s):
     world = with_a_past(size=5)
@@ -384,6 +392,7 @@ def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monke
     world.check(first)
 
 
+@pytest.mark.full
 def test_servers_with_another_kind_of_digest_take_a_snapshot_from_the_last_old_one(monkeypatch):
     monkeypatch.setattr(Witness, "digest_method", property(lambda witness: witness.code.fingerprint))
     world = with_a_past()
@@ -425,6 +434,7 @@ def test_no_code_is_active_while_each_host_has_its_own():
     )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(3, 12))
 def test_each_acknowledged_result_outlasts_deployments_in_both_ways_under_faults(seed):
     world = World(seed, snapshot_log_bytes=[4000, 1 << 20][seed % 2], log_keep_entries=[0, 1000][seed // 2 % 2])

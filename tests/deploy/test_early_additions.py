@@ -10,6 +10,8 @@ from txraft.errors import SnapshotRefused
 from txraft.node.upgrades import Upgrades
 from txraft.user_code.fingerprint import code_of
 
+pytestmark = pytest.mark.gate
+
 
 def replica(world, name):
     return world.cluster.servers[name].machine

@@ -22,6 +22,8 @@ from txraft.deploy.replicas import checks
 from txraft.node.snapshots import policy
 from txraft.sessions.comparisons import Announcement
 
+pytestmark = pytest.mark.gate
+
 DIGEST_S = 0.6
 
 

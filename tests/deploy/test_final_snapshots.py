@@ -7,6 +7,8 @@ from tests.support.simulated_deployments import World, visible_code  # noqa: F40
 from tests.support.tills import plain_capped, plain_hashed, plain_reformatted
 from txraft.deploy.rules.facts import Unconfirmed
 
+pytestmark = pytest.mark.gate
+
 
 def before_the_switch(world, code):
     """Leave s3 as the last server with the old code, and with a sale that none of its snapshots includes."""

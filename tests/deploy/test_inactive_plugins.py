@@ -14,6 +14,8 @@ from tests.support.tills import (
 )
 from txraft.errors import MachineError, Refusal, SnapshotRefused
 
+pytestmark = pytest.mark.gate
+
 
 def machine_of(world, name):
     return world.cluster.servers[name].machine
@@ -55,6 +57,7 @@ def test_a_standby_that_has_raised_gives_no_result_of_its_own():
     assert outcomes[0].check(Refusal)
 
 
+@pytest.mark.full
 def test_code_that_has_raised_becomes_active_only_after_a_restart():
     world = with_failed_standbys("s1", "s2")
     old = world.active("s3")

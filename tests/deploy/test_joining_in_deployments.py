@@ -10,11 +10,12 @@ from tests.support.tills import capped, first
 SLOW = {"heartbeat_rate": 400, "min_election_timeout": 600, "max_election_timeout": 1000}
 QUICK = [(1, "s2", capped), (2, "s4", first)]
 CASES = [
-    pytest.param(*case, marks=() if case in QUICK else pytest.mark.long)
+    pytest.param(*case, marks=() if case in QUICK else pytest.mark.full)
     for case in itertools.product((0, 1, 2), ("s1", "s2", "s3", "s4"), (first, capped))
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("deployed", "name", "code"), CASES)
 def test_the_server_becomes_a_voter_and_no_result_changes(deployed, name, code, monkeypatch):
     show_code(monkeypatch)

@@ -22,6 +22,8 @@ from txraft.sessions.active_code import Activate, CodeId
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import Code
 
+pytestmark = pytest.mark.gate
+
 BOTH = pytest.mark.parametrize("code", [plain, plain_hashed], ids=["plain", "digests"])
 IDS = "s1", "s2", "s3"
 
@@ -65,6 +67,7 @@ def wait_for(world, keys):
     world.wait(lambda: recorded(world) == keys and all(map(world.serves, world.up())))
 
 
+@pytest.mark.full
 @BOTH
 @pytest.mark.parametrize(
     ("old", "new", "added"),
@@ -106,6 +109,7 @@ def test_a_standby_names_the_key_and_its_way_out_works():
     assert (world.totals(), world.alarms()) == ([5021] * 3, [])
 
 
+@pytest.mark.full
 @BOTH
 @pytest.mark.parametrize(
     ("old", "first", "second"),
@@ -281,6 +285,7 @@ def minority_warnings(world):
     return [reason for reason in found if reason]
 
 
+@pytest.mark.full
 @BOTH
 @pytest.mark.parametrize(("order", "leader"), [(IDS, "s1"), (("s2", "s1", "s3"), "s2"), (("s2", "s3", "s1"), "s1")])
 def test_the_switch_waits_for_the_voter_that_outvotes_a_typo(code, order, leader):
@@ -299,6 +304,7 @@ def test_the_switch_waits_for_the_voter_that_outvotes_a_typo(code, order, leader
     assert (world.sell(5000, "s1"), recorded(world), minority_warnings(world)) == (3000, RIGHT, [])
 
 
+@pytest.mark.full
 @BOTH
 def test_the_wait_ends_after_15_s_despite_a_new_leader_and_health_names_the_key_until_a_majority_has_it(code):
     world, last, _ = before_the_last_old_server_stops(code)
@@ -322,6 +328,7 @@ def test_the_wait_ends_after_15_s_despite_a_new_leader_and_health_names_the_key_
     assert (world.sell(5000), minority_warnings(world)) == (2100, [])
 
 
+@pytest.mark.full
 @BOTH
 @pytest.mark.parametrize(
     ("first", "second"),

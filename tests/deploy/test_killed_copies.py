@@ -7,6 +7,8 @@ from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.slow_rollouts import FEW_TICKS, KINDS, LEARNER, Rollout
 from txraft.deploy.rules.facts import Replay
 
+pytestmark = [pytest.mark.full, pytest.mark.background]
+
 SUCCESSOR = "s1"
 OTHER = "s2"
 LAST = "s3"

@@ -29,6 +29,8 @@ from txraft.typed.calls.prefixes import SWITCH
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 OLD, NEW = bank_v1.Bank, bank.Bank
 
 
@@ -149,6 +151,7 @@ def test_the_old_file_is_a_full_rollback_until_the_switch():
     assert (world.attempts(), world.call(OLD.total)) == (0, 13_020)
 
 
+@pytest.mark.full
 def test_commands_wait_for_a_slow_migration_and_queries_do_not():
     world = World()
     world.deploy_all(NEW)
@@ -232,6 +235,7 @@ def test_a_held_command_times_out_at_a_leader_that_may_wait_for_an_operator_duri
     assert world.cluster.leader() is leader
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_leader", [False, True])
 def test_commands_go_on_if_a_member_fails_in_the_middle(is_leader):
     world = World()
@@ -433,6 +437,7 @@ PHASES = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(10, 30))
 def test_each_acknowledged_deposit_survives_faults_in_every_phase(seed):
     world, rng = World(seed, snapshot_log_bytes=4000), random.Random(seed)

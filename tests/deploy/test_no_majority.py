@@ -19,6 +19,8 @@ from txraft.errors import Quarantined
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
 
+pytestmark = pytest.mark.gate
+
 KINDS = pytest.mark.parametrize("kind", [TYPED, HASHED], ids=["TypedRollout", "PluginRollout"])
 
 

@@ -11,6 +11,8 @@ from txraft.core.change import Change
 from txraft.deploy.rules import recording, recovery
 from txraft.testing.world import server as simulated
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(autouse=True)
 def visible_code(request, monkeypatch):
@@ -52,6 +54,7 @@ def test_the_archive_replays_after_a_crash(size):
     assert not world.alarms()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_a_clean_rollout_needs_neither_an_archive_nor_a_check(size):
     world = World(kind=PLUGIN, size=size, has_copies=False)
@@ -88,6 +91,7 @@ def test_unchanged_code_restarts_without_an_alarm_or_a_child():
     assert not any(world.reasons(name) or world.kept[name].replays for name in world.ids)
 
 
+@pytest.mark.full
 def test_without_an_archive_the_new_code_goes_on_and_a_returning_server_takes_its_state():
     world = with_a_past(has_copies=False).with_other_hosts()
     world.totals()
@@ -137,6 +141,7 @@ def test_mended_code_applies_only_the_entry_at_which_the_old_code_fails():
     assert world.sell(1) == 6021
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("code", [plain, plain_capped])
 def test_another_library_causes_a_warning_and_only_a_short_wait_for_a_voter(code):
     world = with_a_past()
@@ -262,6 +267,7 @@ def test_a_check_leaves_a_standby_out():
     assert "snapshots differ" not in found.why_unchecked
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(2, 12))
 def test_each_acknowledged_result_outlasts_deployments_under_faults(seed):
     world = World(

@@ -12,6 +12,8 @@ from tests.support.tills import plain_capped
 from txraft.errors import NotLeader, Quarantined, Stopped
 from txraft.frontend import Host
 
+pytestmark = pytest.mark.gate
+
 
 class Callers:
     """Reads and sells at each running server. `reads` has how long each read took, and whether it missed a sale."""

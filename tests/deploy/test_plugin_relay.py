@@ -178,6 +178,7 @@ def test_each_kind_of_call_gets_the_old_result():
     assert get(host.propose(b"h", forward=False)).leader_id == world.c
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("timeout", [None, 5])
 def test_a_command_with_a_key_runs_once_on_a_standby_and_across_the_switch(timeout):
     world = Rollout()
@@ -243,6 +244,7 @@ def test_a_state_that_is_known_to_be_wrong_gives_no_result():
     assert [type(world.outcome(each)) for each in calls] == [int, OutcomeUnknown, Quarantined]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_digests", [True, False])
 @pytest.mark.parametrize("order", ["abc", "cab"])
 def test_no_call_fails_in_a_rollout(order, has_digests, seed=0):
@@ -257,6 +259,7 @@ def test_no_call_fails_in_a_rollout(order, has_digests, seed=0):
     world.wait(lambda: world.all_run(NEW) and not any(node._server.diversion for node in world.cluster.running()))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("order", ["abc", "cab"])
 def test_no_call_with_a_timeout_fails_in_a_rollout(order):
     world = Rollout()
@@ -308,6 +311,7 @@ def test_a_standby_without_a_leader_keeps_a_call_with_a_timeout_out_of_the_log()
     assert world.outcome(node.propose(b"next", timeout=10)) == 1
 
 
+@pytest.mark.gate
 def test_a_learner_with_the_old_code_loses_no_call_at_the_switch():
     world = Rollout(passive=1)
     [learner] = {*world.cluster.servers} - {*world.cluster.founders}
@@ -382,6 +386,7 @@ def test_a_declined_command_is_never_applied_after_a_later_one(is_late, monkeypa
     world.check(*[Quarantined] * is_late)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("fault", ["crash", "pause"])
 def test_calls_go_on_at_the_next_leader(fault, seed=0):
     world = Rollout(seed)

@@ -11,6 +11,8 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.parts.coordinator import Coordinator
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 
 def saving(world):
     """Work for two snapshots, and return the servers that have taken one."""
@@ -76,6 +78,7 @@ def test_a_digest_after_the_last_command_ends_it(kind, size):
     assert len(saving(world)) == size
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("has_checksums", [False, True])
 def test_a_wrong_replay_is_taken_back_after_much_work(size, has_checksums):

@@ -26,6 +26,8 @@ from txraft.monitoring.monitor import History, Monitor
 from txraft.node.snapshots import keeper, replay_limit, taking
 from txraft.testing.world import server as simulated
 
+pytestmark = pytest.mark.gate
+
 
 def replay_s(world):
     return max(node.status().snapshots.replay_s for node in world.cluster.running())
@@ -51,6 +53,7 @@ def until_one_waits(world, name):
 # -- when one is due
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("kind", "size"), [(TYPED, 1), (TYPED, 3), (HASHED, 3), (UNPROTECTED, 3)])
 def test_the_restart_is_short_however_long_the_cluster_has_worked(kind, size):
     world = working_world(kind, size=size)

@@ -11,6 +11,8 @@ from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import WrongVersion
 from txraft.user_code.fingerprint import code_of
 
+pytestmark = pytest.mark.gate
+
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
 NEWER = {"rates": "2.0"}
 
@@ -132,6 +134,7 @@ def with_a_fatal_entry(proof=""):
     return world, index
 
 
+@pytest.mark.full
 def test_only_the_operator_gets_past_a_fatal_entry_and_earlier_results_stay():
     world, index = with_a_fatal_entry()
     world.run(30)

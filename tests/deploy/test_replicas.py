@@ -117,6 +117,7 @@ def test_an_idle_cluster_writes_nothing_also_after_a_restart():
     assert (log.last_index, shown(cluster).result) == (last_index, "equal")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("cost_s", "percent", "checks"), [(0, 2, 8), (0.125, 2, 3), (0.125, 4, 6), (0, 0, 0)])
 def test_checks_are_paced_by_their_cost_on_the_slowest_server(cost_s, percent, checks):
     cluster = started(check_percent=percent)
@@ -287,6 +288,7 @@ def test_a_rebuild_replaces_the_state_and_keeps_the_old_snapshots():
     cluster.check_replay()
 
 
+@pytest.mark.gate
 def test_nothing_is_applied_while_the_old_state_is_saved_without_a_fork(monkeypatch):
     cluster, takers = started(), []
     odd = followers(cluster)[0]
@@ -356,6 +358,7 @@ def test_a_leader_that_no_majority_has_confirmed_rebuilds_nobody():
     assert cluster.elect().settings.server_id != leader_id
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_without_a_majority_all_serve_until_the_operator_names_the_state_to_keep(size):
     cluster = started(size)
@@ -460,6 +463,7 @@ def test_a_server_that_was_added_again_in_quarantine_serves_once_its_state_is_eq
     assert cluster.run_until(lambda: not cluster.node(odd).replicas.is_quarantined)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", seeds(1, 30))
 def test_a_rebuild_ends_although_servers_crash(seed):
     rng = random.Random(seed)

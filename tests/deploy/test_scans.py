@@ -35,6 +35,8 @@ from txraft.monitoring.monitor import History, Monitor
 from txraft.parts import Database
 from txraft.parts.database.frozen import DatabaseImage
 
+pytestmark = pytest.mark.gate
+
 
 def gaps(times):
     return [later - earlier for earlier, later in pairwise(times)]
@@ -121,6 +123,7 @@ def test_a_small_database_is_always_scanned():
     assert world.checks.kinds == "SS"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("event", ["nothing", "election", "crash", "clean restart"])
 def test_a_scan_stays_due_after_the_last_write_and_then_the_cluster_is_idle(event):
     world = scanned_world(**OFTEN)
@@ -202,6 +205,7 @@ def test_without_a_majority_one_scan_is_enough(size):
     assert world.checks.kinds.startswith("cSccc") and world.checks.alarmed == {*world.ids} and not quarantined(world)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("failing", [["s3"], ["s1", "s2"], ["s1", "s2", "s3"]], ids=["outlier", "majority", "all"])
 def test_a_failed_scan_is_repeated_only_after_its_pause(failing):
     world = scanned_world(**OFTEN)
@@ -415,6 +419,7 @@ def test_sums_vouch_for_timed_snapshots():
     assert not world.jobs_of("scan")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("slow", [["s1", "s2", "s3"], ["s3"]], ids=["all", "one"])
 def test_health_and_status_stay_calm_during_a_scan_of_a_minute(slow):
     world = scanned_world()

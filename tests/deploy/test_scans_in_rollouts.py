@@ -23,6 +23,8 @@ from tests.support.switches import STANDBYS, compare, finish_switch, last_stop, 
 from tests.support.tills import booked
 from txraft.deploy.replicas.confirmation import Result
 
+pytestmark = pytest.mark.gate
+
 
 def with_standbys(price="1", **options):
     """Return a world in which s1 and s2 have had their first comparison, and a sale has followed."""
@@ -66,6 +68,7 @@ def test_a_harmless_switch_takes_under_a_second_without_a_scan_or_a_transfer():
     assert not world.jobs_of("scan") and not world.jobs_of("transfer")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("after_s", [0.5, 3])
 @pytest.mark.parametrize("scanning", [["s3"], ["s1", "s2"], ["s1", "s2", "s3"]], ids=["leader", "standbys", "all"])
 def test_a_switch_waits_for_no_running_scan(scanning, after_s):
@@ -95,6 +98,7 @@ def test_a_switch_ends_the_standbys_first_scans_and_a_scan_follows_it():
     world.wait(lambda: has_scanned_all(world), PAUSE_S + SCAN_S)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("snapshot_s", [4, 20])
 def test_a_switch_with_a_changed_price_takes_one_snapshot_and_no_scan(snapshot_s):
     world = with_standbys(price="2")
@@ -103,6 +107,7 @@ def test_a_switch_with_a_changed_price_takes_one_snapshot_and_no_scan(snapshot_s
     assert len(world.jobs_of("snapshot", "s3")) == 1 and not world.jobs_of("scan")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("scan_s", "copies"), [(3, False), (20, True)])
 def test_a_switch_with_unknown_sums_reads_the_table_once_or_copies(scan_s, copies):
     world = with_standbys(scan_s=scan_s)

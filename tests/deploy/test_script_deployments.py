@@ -18,6 +18,8 @@ from txraft.parts import Database
 from txraft.testing.world import server as simulated
 from txraft.typed.model.stores import fingerprinted
 
+pytestmark = pytest.mark.gate
+
 SCRIPT = "ALTER TABLE sales ADD note CHECK (note != 0)"
 
 

@@ -25,6 +25,8 @@ from txraft.deploy.replicas.confirmation import Result
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
 
+pytestmark = pytest.mark.gate
+
 
 def confirmation(world, name):
     return world.node(name)._state.verification.comparison.last.result
@@ -76,6 +78,7 @@ def test_a_slow_comparison_during_the_replay_is_not_repeated():
     assert [job.name for job in world.jobs_of("digest", since=since)] == ["s1"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("own_s", [1, 35])
 def test_a_standby_waits_for_peers_that_hash_for_over_30_seconds(own_s):
     world = rollout_world()

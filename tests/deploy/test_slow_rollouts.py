@@ -110,6 +110,7 @@ class Operator:
         self.world.start(name, code)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", seeds(4, 20))
 def test_clients_see_one_history_in_a_slow_rollout_under_faults(seed, monkeypatch):
     show_code(monkeypatch)

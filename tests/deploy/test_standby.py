@@ -13,6 +13,8 @@ from txraft.core.change import Change
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import ChangeRefused, ChangeUnderWay
 
+pytestmark = pytest.mark.gate
+
 
 def with_standbys(*names):
     world = World(kind=PLUGIN)

@@ -8,6 +8,8 @@ from tests.support.tills import capped, first, plain, plain_capped, plain_failin
 from txraft.errors import SnapshotRefused
 from txraft.node.snapshots import keeper
 
+pytestmark = pytest.mark.gate
+
 CANARIES = {
     "a plugin": (PLUGIN, plain, plain_capped),
     "a plugin that has raised": (PLUGIN, plain, plain_failing),

@@ -25,6 +25,8 @@ from txraft.client.driver import decode_watch
 from txraft.core.change import Change
 from txraft.errors import OutcomeUnknown, Quarantined, Unavailable
 
+pytestmark = pytest.mark.gate
+
 RECEIPTS = first.Till.all_receipts
 SOLD = {0: 1, 1: 2, 2: 3}
 
@@ -92,6 +94,7 @@ def test_http_queries_pass_a_command_that_waits_for_the_new_code(name):
     assert selling.wait(5).json == 1003
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["s3", "s1"])
 def test_an_http_command_that_outwaits_its_limit_is_not_done(name):
     world = before_switch(rollout_world(), snapshot_s=37)

@@ -31,6 +31,8 @@ from txraft.sessions import comparisons
 from txraft.sessions.active_code import Activate
 from txraft.testing.checks.machine_truth import Witness
 
+pytestmark = pytest.mark.gate
+
 COPIES = ("snapshot", 0)
 COMPARES = ("digest", 0)
 
@@ -277,6 +279,7 @@ def test_a_transfer_that_would_outlast_75_seconds_is_abandoned_early(transfer_s,
     assert any(kept.replays for kept in world.kept.values()) == is_abandoned
 
 
+@pytest.mark.full
 def test_the_server_waits_for_no_restore_beyond_75_seconds():
     world = signal(before_switch(rollout_world(), amount=LARGE_SALE, restore_s=100))
     assert 75 < wait_for_exit(world) < 79

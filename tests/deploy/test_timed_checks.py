@@ -29,6 +29,8 @@ from txraft.sessions.comparisons import Check, encode
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world import server as simulated
 
+pytestmark = pytest.mark.gate
+
 DELAY_S = 1.0
 """Replaces the real delay, since each simulated second costs time."""
 QUIET_S = 3 * DELAY_S
@@ -232,6 +234,7 @@ def test_the_owed_comparison_gives_replayed_commands_their_time():
     assert not {"s2", "s3"} & {*world.forks.calls}
 
 
+@pytest.mark.full
 def test_beside_a_standby_no_server_is_rebuilt_for_its_snapshots():
     world = timed_world(size=5, limits={"s5": 1000})
     world.deploy("s1", plain_reworded)
@@ -242,6 +245,7 @@ def test_beside_a_standby_no_server_is_rebuilt_for_its_snapshots():
     world.wait(lambda: differences(world), 2 * QUIET_S)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("code", [plain, plain_capped])
 def test_a_standby_stays_sound_while_the_others_compact_their_logs(code):
     world = timed_world(snapshot_log_bytes=2000)
@@ -545,6 +549,7 @@ def test_an_operators_check_between_the_repetitions_does_not_end_them():
     world.wait(lambda: differences(world), QUIET_S)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [3, 5])
 def test_a_rebuild_takes_the_majoritys_state_even_if_a_server_that_differs_leads(size):
     world = timed_world(size=size)
@@ -620,6 +625,7 @@ def test_a_difference_in_two_checks_is_forgotten():
     assert world.forks.calls.count("s3") == 6
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("skew_s", [-3, 1.5, 40])
 def test_a_time_stamp_from_a_wrong_clock_raises_no_alarm(skew_s):
     world = timed_world(extra=lambda name, now_s: b"#" * int(100 + now_s + skew_s * (name == "s3")))
@@ -684,6 +690,7 @@ def test_pickles_are_never_compared_and_why_says_so():
     assert [world.node(name).status().waiting_for for name in world.ids] == [()] * 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(2, 8))
 def test_restarts_catch_ups_and_rollouts_raise_no_alarm_and_lose_nothing(seed):
     def extra(name, now_s):
@@ -709,6 +716,7 @@ def test_restarts_catch_ups_and_rollouts_raise_no_alarm_and_lose_nothing(seed):
     assert not world.alarms()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("order", [("s1", "s2", "s3"), ("s3", "s1", "s2")])
 @pytest.mark.parametrize("is_hurried", [False, True])
 def test_a_deployment_never_spreads_the_state_of_the_server_that_differs(order, is_hurried):

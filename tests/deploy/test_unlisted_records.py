@@ -7,6 +7,8 @@ from tests.support.tills import gifted, gifted_later, listing
 from txraft.deploy.replicas import digests
 from txraft.deploy.replicas.confirmation import Result
 
+pytestmark = pytest.mark.gate
+
 
 def with_unlisted_record():
     world = World(code=listing)

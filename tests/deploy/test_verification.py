@@ -25,7 +25,8 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("depth", [4, pytest.param(5, marks=pytest.mark.long)])
+@pytest.mark.full
+@pytest.mark.parametrize("depth", [4, 5])
 def test_each_short_sequence_keeps_the_rules_and_no_way_to_confirm_a_state_is_lost(depth):
     count, ways, sent = search(depth)
     assert (ways, sent) == (WAYS, {*EVENTS}) and count > 1000
@@ -48,6 +49,7 @@ def other_modules():
     return [(path.name, ast.parse(path.read_text("utf-8"))) for path in own.parent.rglob("*.py") if path != own]
 
 
+@pytest.mark.gate
 def test_no_other_module_writes_the_records():
     records = Provenance, OwnReplay, Probation, Comparison
     fields = {"is_confirmed", "is_trusted", *(each.name for record in records for each in attrs.fields(record))}

@@ -11,6 +11,8 @@ from txraft.deploy.replay.verifier import OWN, RECEIVED
 from txraft.deploy.rules import recovery
 from txraft.errors import SnapshotRefused
 
+pytestmark = pytest.mark.gate
+
 RAISES, OTHER_RESULT = {"limit": "10"}, {"price": "2"}
 
 
@@ -234,6 +236,7 @@ def test_a_note_stays_small_without_digests():
 # -- a rollout
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("environment", [RAISES, OTHER_RESULT])
 def test_standbys_whose_copy_replays_differently_wait_for_the_paused_old_server(environment):
     world = midway(environment)

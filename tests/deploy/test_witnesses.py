@@ -11,18 +11,20 @@ from tests.support.tills import booked, capped, first, plain_quoted
 from tests.support.working_worlds import roles
 from txraft.core.change import Change
 
+pytestmark = [pytest.mark.gate, pytest.mark.background]
+
 STAMPS = {"stamps": "on"}
 TOMORROW = DEARER
 """To imitate a command that reads the date, all hosts change to this environment at the same moment."""
 
 
-def long(*values):
-    return pytest.param(*values, marks=pytest.mark.long)
+def full(*values):
+    return pytest.param(*values, marks=pytest.mark.full)
 
 
 def shops(*quick):
     """Return the names of all `SHOPS` as parameters, of which only these are quick."""
-    return [name if name in quick else long(name) for name in SHOPS]
+    return [name if name in quick else full(name) for name in SHOPS]
 
 
 def open_shop(shop="price", is_covered=True, environment=(), **options):
@@ -108,7 +110,7 @@ def test_while_the_operator_corrects_one_server_at_a_time_each_new_sale_has_the_
 
 
 @pytest.mark.parametrize("is_covered", [True, False], ids=["covered", "uncovered"])
-@pytest.mark.parametrize("survivor", ["leader", long("follower")])
+@pytest.mark.parametrize("survivor", ["leader", full("follower")])
 @pytest.mark.parametrize("shop", shops("id", "plugin"))
 def test_two_crashed_servers_do_not_outvote_the_survivor(shop, survivor, is_covered):
     world = open_shop(shop, is_covered)
@@ -128,22 +130,22 @@ def test_two_crashed_servers_do_not_outvote_the_survivor(shop, survivor, is_cove
         (3, 1, 0, 0, True),
         (3, 1, 1, 0, False),
         (3, 1, 0, 1, False),
-        long(3, 1, 0, 2, False),
-        long(2, 1, 0, 0, True),
-        long(4, 2, 0, 0, True),
-        long(4, 3, 0, 0, False),
-        long(5, 1, 0, 0, True),
+        full(3, 1, 0, 2, False),
+        full(2, 1, 0, 0, True),
+        full(4, 2, 0, 0, True),
+        full(4, 3, 0, 0, False),
+        full(5, 1, 0, 0, True),
         (5, 2, 0, 0, True),
-        long(5, 3, 0, 0, False),
-        long(5, 4, 0, 0, False),
-        long(5, 1, 1, 0, True),
-        long(5, 1, 0, 1, True),
+        full(5, 3, 0, 0, False),
+        full(5, 4, 0, 0, False),
+        full(5, 1, 1, 0, True),
+        full(5, 1, 0, 1, True),
         (5, 1, 1, 1, False),
-        long(5, 2, 1, 0, False),
-        long(5, 2, 0, 1, False),
+        full(5, 2, 1, 0, False),
+        full(5, 2, 0, 1, False),
     ],
 )
-@pytest.mark.parametrize("shop", ["price", long("plugin")])
+@pytest.mark.parametrize("shop", ["price", full("plugin")])
 def test_a_state_is_copied_only_if_the_voters_that_are_no_witnesses_form_no_quorum(
     shop, size, wrong, down, restarted, copies
 ):
@@ -223,7 +225,7 @@ def join(world, name, **environment):
     world.run(0.2)
 
 
-@pytest.mark.parametrize("pause_s", [long(0), 3])
+@pytest.mark.parametrize("pause_s", [full(0), 3])
 @pytest.mark.parametrize("history", ["covered", "uncovered", "restarted"])
 @pytest.mark.parametrize("shop", shops("price"))
 def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, history, pause_s):
@@ -258,7 +260,7 @@ def test_a_new_member_beside_refusing_ones_copies_with_the_offered_setting(is_bu
     await_refusals(world, "s1", "s2")
 
 
-@pytest.mark.parametrize("shop", ["id", long("plugin")])
+@pytest.mark.parametrize("shop", ["id", full("plugin")])
 def test_a_founder_that_has_restarted_since_the_last_command_is_a_witness_for_new_members(shop):
     world = open_shop(shop, size=1, passive=2, log_keep_entries=1000)
     world.deploy("s1", world.codes["s1"])
@@ -292,7 +294,7 @@ def open_shop_yesterday(shop="price", **options):
     return world
 
 
-@pytest.mark.parametrize(("shop", "is_covered"), [("price", True), long("price", False), long("plugin", True)])
+@pytest.mark.parametrize(("shop", "is_covered"), [("price", True), full("price", False), full("plugin", True)])
 def test_after_a_change_of_the_date_one_crashed_server_heals_by_itself(shop, is_covered):
     world = open_shop_yesterday(shop, is_covered=is_covered)
     world.start_again("s1", **TOMORROW)
@@ -300,7 +302,7 @@ def test_after_a_change_of_the_date_one_crashed_server_heals_by_itself(shop, is_
     await_prices(world, PRICE, 2 * PRICE)
 
 
-@pytest.mark.parametrize("shop", ["price", long("plugin")])
+@pytest.mark.parametrize("shop", ["price", full("plugin")])
 def test_each_server_heals_by_itself_if_they_crash_in_turn_with_commands_between(shop):
     world, expected = open_shop(shop), [PRICE]
     for day, name in enumerate([*world.ids, "s1"], 2):
@@ -312,9 +314,9 @@ def test_each_server_heals_by_itself_if_they_crash_in_turn_with_commands_between
         await_prices(world, *expected)
 
 
-@pytest.mark.parametrize("is_busy", [True, long(False)], ids=["busy", "idle"])
-@pytest.mark.parametrize("is_covered", [long(True), False], ids=["covered", "uncovered"])
-@pytest.mark.parametrize("shop", [long("price"), long("id"), "plugin"])
+@pytest.mark.parametrize("is_busy", [True, full(False)], ids=["busy", "idle"])
+@pytest.mark.parametrize("is_covered", [full(True), False], ids=["covered", "uncovered"])
+@pytest.mark.parametrize("shop", [full("price"), full("id"), "plugin"])
 def test_two_crashed_servers_each_need_the_offered_setting_once(shop, is_covered, is_busy):
     world, amounts = open_shop_yesterday(shop, is_covered=is_covered), [PRICE] * is_busy
     world.keep_selling(amounts, pause_s=0.3)
@@ -336,7 +338,7 @@ def test_two_crashed_servers_each_need_the_offered_setting_once(shop, is_covered
 
 
 @pytest.mark.parametrize("is_covered", [True, False], ids=["covered", "uncovered"])
-@pytest.mark.parametrize("shop", ["price", long("id"), long("plugin")])
+@pytest.mark.parametrize("shop", ["price", full("id"), full("plugin")])
 def test_the_setting_that_allows_a_copy_changes_no_price_while_the_survivor_is_down(shop, is_covered):
     world = open_shop_yesterday(shop, is_covered=is_covered)
     world.start_again("s1", "s2", **TOMORROW)
@@ -356,7 +358,7 @@ def test_the_setting_that_allows_a_copy_changes_no_price_while_the_survivor_is_d
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-@pytest.mark.parametrize("shop", ["price", long("plugin")])
+@pytest.mark.parametrize("shop", ["price", full("plugin")])
 def test_after_a_crash_of_all_one_override_is_enough(shop, is_late):
     world = open_shop_yesterday(shop)
     world.kill(*world.ids)
@@ -406,10 +408,10 @@ def snapshots_received(world):
     return sum(node.snapshots.status().received for node in world.cluster.running())
 
 
-@pytest.mark.parametrize("is_covered", [False, long(True)])
+@pytest.mark.parametrize("is_covered", [False, full(True)])
 @pytest.mark.parametrize(
     "crashed",
-    [long(["s1"]), ["s1", "s2"], long(["s1", "s2", "s3"]), ["s4"], long(["s1", "s2", "s4"])],
+    [full(["s1"]), ["s1", "s2"], full(["s1", "s2", "s3"]), ["s4"], full(["s1", "s2", "s4"])],
     ids="+".join,
 )
 def test_a_random_command_causes_neither_a_refusal_nor_endless_copying(crashed, is_covered):
@@ -534,7 +536,7 @@ def test_a_process_that_has_copied_a_state_does_not_help_a_later_one_to_outvote_
     assert prices(world, witness) == [PRICE, 0, PRICE]
 
 
-@pytest.mark.parametrize("shop", ["id", long("price"), long("plugin")])
+@pytest.mark.parametrize("shop", ["id", full("price"), full("plugin")])
 def test_processes_that_are_accepted_in_a_wrong_environment_refuse_again_at_the_next_difference(shop):
     world = open_shop(shop)
     world.start_again("s1", "s2", **DEARER)
@@ -555,7 +557,7 @@ def test_suspects_wait_for_the_digest_of_a_slow_witness():
     await_refusals(world, "s1", "s2")
 
 
-@pytest.mark.parametrize("is_covered", [False, long(True)])
+@pytest.mark.parametrize("is_covered", [False, full(True)])
 def test_two_crashed_servers_with_running_sums_do_not_outvote_the_survivor(is_covered):
     world = scanned_world(scan_s=0.5)
     world.sell(PRICE)
@@ -568,7 +570,7 @@ def test_two_crashed_servers_with_running_sums_do_not_outvote_the_survivor(is_co
     assert not quarantined(world)
 
 
-@pytest.mark.parametrize("shop", ["id", long("plugin")])
+@pytest.mark.parametrize("shop", ["id", full("plugin")])
 def test_a_survivor_that_has_seen_only_the_last_uncovered_command_is_not_outvoted(shop):
     world = open_shop(shop, is_covered=False)
     world.start_again("s3")
@@ -580,7 +582,7 @@ def test_a_survivor_that_has_seen_only_the_last_uncovered_command_is_not_outvote
     await_refusals(world, "s1", "s2")
 
 
-@pytest.mark.parametrize("is_busy", [True, long(False)], ids=["busy", "idle"])
+@pytest.mark.parametrize("is_busy", [True, full(False)], ids=["busy", "idle"])
 def test_a_restart_in_the_same_wrong_environment_does_not_end_the_refusal_of_an_uncovered_replay(is_busy):
     world = open_shop("id", is_covered=False)
     world.keep_selling([0] * is_busy, pause_s=0.3)
@@ -593,7 +595,7 @@ def test_a_restart_in_the_same_wrong_environment_does_not_end_the_refusal_of_an_
     await_refusals(world, "s1", "s2")
 
 
-@pytest.mark.parametrize(("has_check", "is_busy"), [(False, False), (True, False), long(False, True), long(True, True)])
+@pytest.mark.parametrize(("has_check", "is_busy"), [(False, False), (True, False), full(False, True), full(True, True)])
 def test_a_wrong_state_in_a_suspects_own_snapshot_does_not_outvote_the_witness_after_a_restart(has_check, is_busy):
     world = open_shop("id", is_covered=False, slow=True)
     world.set_times("s3", digest_s=1)
@@ -618,7 +620,7 @@ def test_a_wrong_state_in_a_suspects_own_snapshot_does_not_outvote_the_witness_a
     await_prices(world, PRICE, *[0] * is_busy)
 
 
-@pytest.mark.parametrize("shop", ["id", long("plugin")])
+@pytest.mark.parametrize("shop", ["id", full("plugin")])
 def test_processes_that_start_from_a_wrong_snapshot_in_the_same_environment_stay_suspect(shop):
     world = open_shop(shop, is_covered=False)
     world.start_again("s1", "s2", **DEARER)
@@ -650,7 +652,7 @@ def corrupt(world, name):
     receipts[min(receipts)] = 666
 
 
-@pytest.mark.parametrize("shop", ["price", long("plugin")])
+@pytest.mark.parametrize("shop", ["price", full("plugin")])
 def test_a_rebuild_brings_back_a_quarantined_suspect_while_a_peer_is_down(shop):
     world = open_shop(shop, is_covered=False)
     leader, peer, suspect = roles(world)
@@ -666,7 +668,7 @@ def test_a_rebuild_brings_back_a_quarantined_suspect_while_a_peer_is_down(shop):
     await_prices(world, PRICE, PRICE)
 
 
-@pytest.mark.parametrize("shop", ["price", long("plugin")])
+@pytest.mark.parametrize("shop", ["price", full("plugin")])
 def test_corrected_servers_outvote_a_survivor_whose_state_is_corrupted_later(shop):
     world = open_shop(shop)
     world.start_again("s1", "s2", **DEARER)
@@ -702,7 +704,7 @@ def test_a_wrong_running_sum_on_the_witness_causes_no_refusal():
     world.check(booked)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_lagging_witness_does_not_prevent_a_majority_at_each_check():
     world = open_shop("id", is_covered=False, seed=1, log_keep_entries=100_000)
     *crashed, witness = roles(world)
@@ -735,7 +737,7 @@ def test_an_agreeing_check_ends_the_suspicion_of_an_uncovered_replay():
     world.wait(lambda: quarantined(world) == {"s3"}, 10)
 
 
-@pytest.mark.parametrize("fault", ["kill", long("pause")])
+@pytest.mark.parametrize("fault", ["kill", full("pause")])
 def test_a_suspect_does_not_wait_for_a_witness_that_has_failed(fault):
     world = open_shop("id", is_covered=False)
     world.start_again("s1")
@@ -764,7 +766,7 @@ def test_a_snapshot_for_a_lagging_follower_does_not_end_its_refusal():
     await_prices(world, *[PRICE] * 4, 0)
 
 
-@pytest.mark.parametrize("was_down", [True, long(False)])
+@pytest.mark.parametrize("was_down", [True, full(False)])
 def test_a_server_that_restarts_within_a_term_is_no_witness_of_its_long_replay(was_down):
     world = open_shop(log_keep_entries=1000)
     _, restarted, crashed = roles(world)
@@ -783,7 +785,7 @@ def test_a_server_that_restarts_within_a_term_is_no_witness_of_its_long_replay(w
 
 
 @pytest.mark.parametrize("seed", seeds(1, 8))
-@pytest.mark.parametrize("kind", [TYPED, long(HASHED)])
+@pytest.mark.parametrize("kind", [TYPED, full(HASHED)])
 def test_deterministic_commands_in_the_right_environment_never_meet_the_rule(kind, seed, monkeypatch):
     processes = []
     world = World(seed, kind=kind, size=5 if seed % 4 == 3 else 3, on_start=lambda w, n: processes.append(w.node(n)))

@@ -11,6 +11,8 @@ from txraft.deploy.rules import recovery
 from txraft.errors import ChildFailed, SnapshotRefused
 from txraft.user_code.fingerprint import OVERWRITTEN
 
+pytestmark = pytest.mark.gate
+
 RAISES, DEARER, STAMPS = {"limit": "10"}, {"price": "2"}, {"stamps": "on"}
 
 
@@ -304,6 +306,7 @@ def test_a_server_that_cannot_compare_with_a_peers_checksums_refuses_with_it():
     world.check(priced)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(4, 40))
 def test_no_series_of_wrong_starts_changes_an_acknowledged_result(seed):
     world = shop(seed=seed)

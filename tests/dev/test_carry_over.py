@@ -76,6 +76,7 @@ SUB, KEYS = "\nclass Sub(Item): pass", "class Item(TypedDict): {}: int ### a: li
 PETS = "class Cat(msgspec.Struct, tag=True): n: int\nclass Dog(msgspec.Struct, tag=True): n: int\n### "
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("old", "fill", "new", "expected"),
     [
@@ -129,6 +130,7 @@ def test_an_edit_keeps_all_data_that_the_new_class_can_hold(edit, old, fill, new
     assert (repr(shop.a), state.losses) == (expected, {})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("old", "fill", "new", "name", "text"),
     [
@@ -179,6 +181,7 @@ def test_jobs_follow_the_class_of_their_payload(edit):
     assert (shop.jobs.put(shop.jobs._jobs[1].payload), state.losses, state.filled) == (2, {}, {"Item.to": ""})
 
 
+@pytest.mark.gate
 def test_a_shared_object_stays_one_in_a_long_ring(edit):
     old, new = (record(f"next: 'Item | None'{more}", body="a: Item | None; b: list[Item]") for more in ("", "; n: int"))
     shop, _ = edit(old, "s.b = [s_a := Item(None)]\nfor _ in range(999): s_a = Item(s_a)\ns.b[0].next = s.a = s_a", new)

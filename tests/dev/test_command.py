@@ -156,6 +156,7 @@ def leader_port(base_port: int) -> int:
     return next((port for port in range(base_port, base_port + 3) if leads(port)), 0)
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_cluster_starts_survives_a_killed_leader_and_resumes(tmp_path: pathlib.Path) -> None:
     base_port = free_base_port()
@@ -187,6 +188,7 @@ def test_a_cluster_starts_survives_a_killed_leader_and_resumes(tmp_path: pathlib
     assert [ask(port, "get x") for port in range(base_port, base_port + 3)] == ["", "", ""]
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_port_in_use_is_one_line_and_nothing_is_written(tmp_path: pathlib.Path) -> None:
     """Another cluster on this port could answer instead of the one that can't start."""
@@ -198,6 +200,7 @@ def test_a_port_in_use_is_one_line_and_nothing_is_written(tmp_path: pathlib.Path
     assert os.listdir(tmp_path) == ["output"]
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_cluster_with_an_admin_token_is_seen_to_be_ready(tmp_path: pathlib.Path) -> None:
     token = tmp_path / "token"
@@ -207,6 +210,7 @@ def test_a_cluster_with_an_admin_token_is_seen_to_be_ready(tmp_path: pathlib.Pat
         wait_until(lambda: "n1  leader" in output(tmp_path), "the table is shown")
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_failed_start_is_reported_with_exit_status_1(tmp_path: pathlib.Path) -> None:
     base_port = free_base_port()
@@ -218,6 +222,7 @@ def test_a_failed_start_is_reported_with_exit_status_1(tmp_path: pathlib.Path) -
     assert "n1| " in output(tmp_path)
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("options", [(), ("--tls",)])
 def test_a_typed_machine_is_served_and_called_as_the_output_shows(
@@ -232,6 +237,7 @@ def test_a_typed_machine_is_served_and_called_as_the_output_shows(
         assert called.stdout == "20\n", (program, called.stderr)
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_with_tls_the_output_shows_how_clients_and_operators_connect(tmp_path: pathlib.Path) -> None:
     base_port = free_base_port()
@@ -265,7 +271,7 @@ def test_a_command_that_reads_the_clock_is_refused_with_its_line(
     assert not (tmp_path / "cluster").exists()
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 def test_a_plugin_with_two_ports_serves_on_those_in_the_table(tmp_path):
     second = """

@@ -29,6 +29,7 @@ def start(stack, setup, work, grace_s):
     return process, stack.enter_context(os.fdopen(ours, "wb"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("setup", "work", "grace_s", "status"),
     [

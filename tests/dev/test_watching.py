@@ -5,6 +5,8 @@ import os
 import py_compile
 import sys
 
+import pytest
+
 from tests.support.processes import run
 from txraft.dev.watching import Digests, digest_of
 
@@ -24,6 +26,7 @@ def save(path, text):
     os.utime(path, (1e9, 1e9))
 
 
+@pytest.mark.gate
 def test_a_failed_import_reports_what_it_has_read_and_missed_despite_stale_bytecode(tmp_path):
     source = "open('rates.txt').read(); open('app.log').read(); open('app.log', 'a'); import csv, new"
     save(tmp_path / "shop.py", "#" * len(source))

@@ -87,6 +87,7 @@ class World:
         return calls
 
 
+@pytest.mark.gate
 def test_500_watches_on_two_ports_run_their_query_once_for_each_write():
     world = World()
     typed, http = world.watchers(250)

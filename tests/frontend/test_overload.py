@@ -22,6 +22,8 @@ from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.wire import VERSION, Hello, encode
 from txraft.util.histogram import Histogram
 
+pytestmark = pytest.mark.gate
+
 CAPACITY = 1 / SECONDS["grind"]
 
 
@@ -61,6 +63,7 @@ def test_a_batch_stalls_no_other_client_and_keeps_its_rate(site, method, count):
     assert all(each.is_answered for each in calls)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["timeout", "wait_for", "http"])
 def test_a_spike_leaves_the_cluster_useful_and_ends_when_it_ends(site, way):
     clients = [site.client(timeout_s=2 if way == "timeout" else 30) for _ in range(2)]
@@ -80,6 +83,7 @@ def test_a_spike_leaves_the_cluster_useful_and_ends_when_it_ends(site, way):
         assert failures[Unavailable] > 0.9 * failures.total()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("delay_s", "is_own"), [(0, False), (0.04, False), (0.04, True)])
 def test_a_spike_with_a_timeout_of_a_second_is_useful_and_in_order(site, delay_s, is_own):
     client = site.client(timeout_s=30 if is_own else 1)
@@ -155,6 +159,7 @@ def test_a_client_that_leaves_a_frozen_server_withdraws_its_batch_there(site):
     assert site.cluster.elect().raft.log.last_index < 140, "the frozen server has sent the batch to the log, too"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("method", "delay_s", "disk_s"),
     [(Mill.grind, 0.05, 0), (Mill.weigh, 0.05, 0), (Mill.grind, 0, 0.08)],
@@ -211,6 +216,7 @@ def test_the_commands_of_a_client_that_closes_run_in_order(site):
     assert isinstance(calls[-1].outcome, OutcomeUnknown)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_at_leader", [True, False])
 def test_a_client_of_0_8_never_waits_and_leaves_the_others_a_share(site, is_at_leader):
     old = as_of_0_8(site.network.client(machine=Mill, servers=f"{site.leader}:1"))
@@ -556,6 +562,7 @@ def test_without_a_leader_each_request_fails_after_forward_timeout(site):
 # -- all of it, with faults
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(2, 16))
 def test_nothing_was_done_is_true_while_callers_give_up_and_servers_fail(seed):
     site = BusySite(seed)

@@ -63,6 +63,7 @@ def kinds(server: Server) -> list[str]:
     return [kind for kind, _ in asked]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("source", "limit"),
     [
@@ -96,6 +97,7 @@ def test_similar_strings_in_a_reply_are_counted_and_others_are_not(server: Serve
     assert client.ask("EVAL", source, 1, "other") == b":4000\r\n"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("request_", ["sintercard', 2, 's', 's'", "sdiff', 's', 's'", "sscan', 's', 0, 'match', 'x'"])
 def test_a_command_with_a_short_reply_pays_for_the_members_that_it_looks_at(server: Server, request_: str) -> None:
     fill(server, "sadd", "s", *range(50_000))
@@ -114,6 +116,7 @@ def test_the_scripts_of_a_transaction_share_the_budget_and_all_plain_writes_happ
     assert server.connect().ask("EVAL", "return 1", 0) == b":1\r\n"
 
 
+@pytest.mark.gate
 def test_an_ordinary_pipeline_fits(server: Server) -> None:
     scripts = [("EVAL", "return redis.call('incr', KEYS[1])", 1, "n")] * 2000
     _, replies = transact(server, [*scripts, *[("APPEND", "a", "x" * 20)] * 2000, *[("GET", "n")] * 2000])
@@ -162,6 +165,7 @@ def test_a_script_pays_for_the_later_copies_of_what_it_writes(server: Server) ->
     assert server.machine.used_bytes < MAX_MEMORY
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("version", [3, 4])
 def test_the_prices_of_version_3_never_change(server: Server, version: int) -> None:
     """Servers replay these entries. If this fails, the change needs a new version of the machine."""
@@ -177,6 +181,7 @@ def test_the_prices_of_version_3_never_change(server: Server, version: int) -> N
     assert client.ask("MGET", 0, 1, 2).split()[2::2] == [b"1567", b"633", b"664"]
 
 
+@pytest.mark.gate
 def test_a_new_state_of_lua_is_freed_with_its_entry(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     made, begin = [], interpreter.Interpreter.__init__
 

@@ -38,6 +38,7 @@ def full():
     return server, client
 
 
+@pytest.mark.gate
 def test_the_size_is_that_of_a_server_that_has_restored_a_snapshot():
     plugin, rng, machine = KeyValuePlugin(), random.Random(1), KeyValueMachine()
     machine.apply(1, [UPGRADE], 0)

@@ -50,6 +50,7 @@ class Store:
         self.connect(self.cluster.elect())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_a_key_that_a_client_has_seen_expire_stays_gone_after_a_crash(monkeypatch, on_leader: bool) -> None:
     store = Store(monkeypatch, on_leader)
@@ -58,6 +59,7 @@ def test_a_key_that_a_client_has_seen_expire_stays_gone_after_a_crash(monkeypatc
     assert store.ask(resp("GET", "a")) == NULL
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("requests", "replies"),
     [
@@ -131,6 +133,7 @@ def test_without_the_entry_reads_go_by_the_servers_clock_and_wait_only_once(monk
     assert store.ask(resp("KEYS", "*"), 0.05) == ONLY_B
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("tells_time", [False, True])
 def test_a_command_after_such_a_read_sees_the_time_of_the_log(monkeypatch, tells_time: bool) -> None:
     store = Store(monkeypatch)

@@ -232,6 +232,7 @@ SCAN 0
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(4))
 def test_keys_that_wait_for_their_removal_change_no_reply(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """One server removes each key at once, and the other one never does."""

@@ -17,6 +17,8 @@ from txraft.kv.store.machine import KeyValueMachine
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 LATE_S = 0.05
 """A key may end this much late: a tick, one message, and a commit."""
 
@@ -77,6 +79,7 @@ def test_a_failure_of_all_servers_prolongs_a_key_by_a_minute_at_most() -> None:
     assert keys_of(cluster) == [0, 0, 0]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(1, 3))
 def test_replicas_agree_at_each_entry_whatever_their_clocks_say(seed: int) -> None:
     rng, plugin = random.Random(seed), KeyValuePlugin()

@@ -277,6 +277,7 @@ def test_scripts_of_version_2_do_not_know_the_new_commands(name):
     assert b"Unknown Redis command" in refused.text
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "request_",
     [

@@ -17,6 +17,7 @@ from tests.support.redis_replies import Pair
 
 pytestmark = [
     pytest.mark.process,
+    pytest.mark.full,
     pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs Debian's package redis"),
 ]
 

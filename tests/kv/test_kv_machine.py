@@ -7,6 +7,7 @@ from types import GeneratorType
 from typing import Any
 from zlib import crc32
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -461,6 +462,7 @@ COMMANDS = st.one_of(
 )
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(st.lists(COMMANDS, max_size=30), st.integers(0, 30))
 def test_a_snapshot_and_the_later_commands_give_the_same_state_as_all_commands(commands: list[bytes], cut: int) -> None:
@@ -479,6 +481,7 @@ def test_a_snapshot_and_the_later_commands_give_the_same_state_as_all_commands(c
     assert second.snapshot() == whole.snapshot()
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=40))
 def test_the_machine_never_raises(data: bytes) -> None:

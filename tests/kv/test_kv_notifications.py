@@ -112,6 +112,7 @@ class Subscribed:
         return self.subscriber.received()
 
 
+@pytest.mark.full
 @pytest.mark.process
 @REDIS
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -248,6 +249,7 @@ class SubscribingTests(SynchronousTestCase):
         self.assertEqual(client.ask("CONFIG", "SET", "notify-keyspace-events", "Ex"), b"+OK\r\n")
         self.assertIn(b"AKE", client.ask("CONFIG", "GET", "notify-keyspace-events"))
 
+    @pytest.mark.gate
     def test_subscribers_change_nothing_in_the_state(self) -> None:
         told, silent, plugin = KeyValueMachine(), KeyValueMachine(), KeyValuePlugin()
         events: list[tuple[bytes, bytes]] = []

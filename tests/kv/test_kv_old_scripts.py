@@ -12,9 +12,10 @@ from txraft.kv.store.sandbox import STOPPED
 from txraft.kv.store.values import Refused
 
 SLOW = [source for source in SOURCES if source.startswith("while") and "ARGV, 0" not in source and "350" not in source]
-CASES = [pytest.param(source, marks=[pytest.mark.long] * (source in SLOW)) for source in [*SOURCES, TRANSACTION]]
+CASES = [pytest.param(source, marks=[pytest.mark.full] * (source in SLOW)) for source in [*SOURCES, TRANSACTION]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("source", CASES)
 def test_an_old_entry_has_the_recorded_result_and_state(source: str) -> None:
     assert outcome(source) == json.loads(RECORDED.read_text())[source]

@@ -114,6 +114,7 @@ class RedisClientTests(TestCase):
     def test_errors_raise_response_error_in_redis_py(self) -> Deferred[None]:
         return self.use(check_errors, 2)
 
+    @pytest.mark.full
     def test_replies_to_a_pipeline_are_in_order(self) -> Deferred[None]:
         return self.use(check_pipeline, 2)
 
@@ -146,6 +147,7 @@ class RedisClientTests(TestCase):
             self.assertEqual(tcp_timeouts(handle), [30, 12, 3, 0])
             self.assertTrue(handle.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
 
+    @pytest.mark.full
     @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's tcp_info")
     async def test_only_a_vanished_client_is_disconnected_while_it_has_unread_replies(self) -> None:
         address = "127.0.0.1", int(self.options["kv_port"])

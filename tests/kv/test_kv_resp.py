@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -173,6 +174,7 @@ class SplitterTests(SynchronousTestCase):
         self.assertLess(splitter.fed, 5_000 * 600)
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.one_of(ARGUMENTS, LINES), max_size=8), st.lists(st.integers(0, 400), max_size=8))
 def test_any_requests_are_split_correctly(requests: list[Request], cuts: list[int]) -> None:
@@ -180,6 +182,7 @@ def test_any_requests_are_split_correctly(requests: list[Request], cuts: list[in
     assert split(data, [min(cut, len(data)) for cut in cuts]) == requests
 
 
+@pytest.mark.gate
 @settings(max_examples=500, deadline=None)
 @given(
     st.lists(

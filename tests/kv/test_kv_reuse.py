@@ -116,6 +116,7 @@ def check_same(script: bytes) -> None:
         assert outcome(script, padding) == outcome(script, padding, is_new=True), script
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", seeds(1, 20))
 def test_no_result_or_price_depends_on_earlier_scripts(seed: int) -> None:
     rng = random.Random(seed)
@@ -152,6 +153,7 @@ def test_a_script_is_stopped_at_the_same_write_whatever_work_is_left(work: int) 
     assert outcome(script, work=work) == outcome(script, work=work, is_new=True)
 
 
+@pytest.mark.gate
 def test_the_price_of_the_first_table_as_a_key_does_not_depend_on_addresses() -> None:
     """The script has begun loops over many tables, which Lua then visits in the order of their addresses."""
     script = b"for _ = 1, ARGV[1] do end for i = 1, 300 do next({unpack({1, 2, 3, 4, 5}, i % 5)}) end "
@@ -192,6 +194,7 @@ def test_short_scripts_share_a_state_and_heavy_ones_try_that_once(monkeypatch: p
     assert len(made) == 1 + 3
 
 
+@pytest.mark.gate
 def test_an_idle_state_keeps_no_store_alive() -> None:
     machine = new_machine()
     machine.apply(2, [entry(b"return redis.call('get', 'a')")], 0)

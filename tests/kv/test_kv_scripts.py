@@ -218,6 +218,7 @@ def check(pair: Pair, *arguments: str) -> None:
     assert found == expected, arguments
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_each_script_gets_the_reply_of_redis(port: int, protocol: int) -> None:
@@ -246,6 +247,7 @@ for i = 1, 3 do redis.call('append', K, i) end|error(V)|return {x, {x}}
 """
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_random_scripts_get_the_replies_of_redis(port: int, protocol: int) -> None:
@@ -275,6 +277,7 @@ def mixtures(rng: random.Random, parts: list[str], most: int) -> list[str]:
     return ["".join(rng.choices(parts, k=rng.randrange(most))) for _ in range(400)]
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_random_json_is_decoded_as_in_redis(port: int) -> None:
     rng, pair = random.Random(1), Pair(port, Server().connect(), 2)
@@ -287,6 +290,7 @@ def test_random_json_is_decoded_as_in_redis(port: int) -> None:
     pair.close()
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_random_patterns_match_as_in_redis(port: int) -> None:
     rng, pair = random.Random(1), Pair(port, Server().connect(), 2)
@@ -364,6 +368,7 @@ print(server.machine.snapshot())
 """
 
 
+@pytest.mark.full
 def test_hostile_scripts_end_with_the_same_result_and_state_in_each_process() -> None:
     """Processes have other addresses, and Python other hashes. One of these has run other scripts before."""
     outputs = []
@@ -422,6 +427,7 @@ for source in (b"while true do end", b"local t = {} for i = 1, 25 do t[i] = (i .
 """
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's limit for memory")
 @pytest.mark.parametrize("version", ["2", "3"])
 def test_a_server_without_memory_fails_instead_of_stopping_a_script_that_others_carry_out(version: str) -> None:

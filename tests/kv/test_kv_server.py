@@ -7,6 +7,7 @@ import sys
 from itertools import pairwise
 from typing import Any
 
+import pytest
 from twisted.internet.defer import succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
@@ -282,6 +283,7 @@ class BoundTests(SynchronousTestCase):
         server.node.answer()
         self.assertTrue(self.is_reading(client.transport))
 
+    @pytest.mark.gate
     def test_a_client_may_send_all_requests_before_it_reads_the_first_reply(self) -> None:
         client = Server(bounds=ConnectionLimits(1 << 16, 10, 1 << 16)).connect()
         client.protocol.pauseProducing()
@@ -364,6 +366,7 @@ class BoundTests(SynchronousTestCase):
             client.protocol.resumeProducing()
         self.assertEqual(sum(written), 500 * len(b"$100000\r\n%b\r\n" % value.encode()))
 
+    @pytest.mark.gate
     def test_a_long_array_is_sent_in_parts(self) -> None:
         """Four MGETs of 50 MB at once took longer than an election timeout."""
         server = Server(limits=Limits(100, 1 << 20))
@@ -384,6 +387,7 @@ class BoundTests(SynchronousTestCase):
         self.assertLess(max(map(len, written)), 2 * WRITE_BYTES)
         self.assertEqual(b"".join(written), b"*1000\r\n" + b"$50000\r\n%b\r\n" % (b"x" * 50_000) * 1000 + b"+PONG\r\n")
 
+    @pytest.mark.gate
     def test_costly_replies_are_made_only_as_fast_as_the_client_reads(self) -> None:
         """A thousand INFOs at once would delay heartbeats."""
         server = Server()
@@ -436,6 +440,7 @@ class BoundTests(SynchronousTestCase):
         self.assertEqual(self.successResultOf(found), ["found"])
         self.assertEqual("".join(work), "|xxx|xxx|xx")
 
+    @pytest.mark.full
     def test_no_client_keeps_the_reactor_while_others_have_requests(self) -> None:
         """20,000 INFOs at once delayed everybody else by half a second, and four MGETs of 20,000 keys by 150 ms."""
         server = Server(bounds=ConnectionLimits(1 << 20, 10**6, 1 << 20))
@@ -532,6 +537,7 @@ class BoundTests(SynchronousTestCase):
             self.assertTrue(replies.startswith(b"*1\r\n*"), replies[:20])
             self.assertFalse(last in replies, request)
 
+    @pytest.mark.gate
     def test_listing_plugins_does_not_import_the_server(self) -> None:
         program = "import sys, twisted.plugins.txraft_machines; print(*sorted(sys.modules))"
         loaded = subprocess.run(

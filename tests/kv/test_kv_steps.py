@@ -58,6 +58,7 @@ SIMILAR = script("local s = ('x'):rep(504) for i = 1e4, 15e3 do local t = s .. i
 ENDLESS = script("while true do end")
 
 
+@pytest.mark.full
 def test_entries_of_version_3_end_where_release_0_3_has_stopped_them():
     """The numbers are from that release. Servers replay such entries."""
     machine = machine_after(upgrade(3))
@@ -70,6 +71,7 @@ def test_entries_of_version_3_end_where_release_0_3_has_stopped_them():
     assert machine.get(b"n") == b"2383"
 
 
+@pytest.mark.full
 def test_the_same_entries_succeed_from_the_entry_that_begins_version_4():
     machine = machine_after(upgrade(3))
     before, _, after = machine.apply(3, [LONG, upgrade(4), LONG], 0)
@@ -78,14 +80,15 @@ def test_the_same_entries_succeed_from_the_entry_that_begins_version_4():
     assert apply(machine, PIPELINE) == [*range(1, 4001)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "arguments",
     [
         "'ZADD', 'ranking', 'INCR', i, 'member:' .. i",
-        pytest.param("'ZINCRBY', 'ranking', 1.5, 'member:' .. i", marks=pytest.mark.long),
-        pytest.param("'SET', 'k' .. i, i, 'EX', 100", marks=pytest.mark.long),
-        pytest.param("'HSET', 'user:' .. i, 'name', 'x' .. i, 'age', i", marks=pytest.mark.long),
-        pytest.param("'APPEND', 'k' .. i, 'x'", marks=pytest.mark.long),
+        "'ZINCRBY', 'ranking', 1.5, 'member:' .. i",
+        "'SET', 'k' .. i, i, 'EX', 100",
+        "'HSET', 'user:' .. i, 'name', 'x' .. i, 'age', i",
+        "'APPEND', 'k' .. i, 'x'",
     ],
 )
 def test_a_script_can_make_60000_calls(arguments):
@@ -93,6 +96,7 @@ def test_a_script_can_make_60000_calls(arguments):
     assert apply(machine_after(upgrade(4)), script(source)) == 7
 
 
+@pytest.mark.gate
 def test_the_budget_of_version_4_never_changes():
     machine = machine_after(upgrade(4))
     result = apply(machine, script("while true do for i = 1, 1e5 do end redis.call('incr', 'n') end"))

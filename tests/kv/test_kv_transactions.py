@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.kv import Client, Server, resp
@@ -211,6 +212,7 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual(restored.snapshot(), chunks)
         self.check_original(restored)
 
+    @pytest.mark.gate
     def test_no_chunk_of_a_snapshot_is_much_longer_than_a_value(self) -> None:
         """Not even for long fields, members and watched keys. A server reads each chunk in one step."""
         long = ["x" * 50_000 + str(number) for number in range(100)]

@@ -2,6 +2,8 @@
 
 import sys
 
+import pytest
+
 from tests.support.processes import run
 from txraft.kv.server.dispatch import LOCAL
 from txraft.kv.store.commands import TABLE, Kind
@@ -27,6 +29,7 @@ print([name for name in sys.modules if name.startswith("txraft.kv.server")])
 """
 
 
+@pytest.mark.gate
 def test_scripts_that_call_every_command_load_no_module_of_the_port(tmp_path):
     done = run([sys.executable, "-c", CALLS_EVERY_COMMAND], tmp_path)
     assert (done.stdout, done.stderr) == ("[]\n", "")

@@ -1,6 +1,7 @@
 """The events and the members' health name the code and its distribution."""
 
 import attrs
+import pytest
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first
@@ -25,6 +26,7 @@ class Monitors:
         return [event.sentence for event in self.history[name].public_events if event.kind == "code"]
 
 
+@pytest.mark.gate
 def test_each_switch_is_one_event_also_if_only_a_library_has_changed(monkeypatch):
     old, new = (code_of(each.Till).fingerprint for each in (first, capped))
     show_code(monkeypatch)

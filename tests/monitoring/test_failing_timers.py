@@ -14,6 +14,8 @@ from txraft.typed import timer_faults
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 SECRET = "4111-1111"
 
 

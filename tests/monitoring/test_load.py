@@ -13,6 +13,8 @@ from txraft.admin import tables
 from txraft.node.requests.admission import COMMANDS, Line
 from txraft.testing.workloads.recording import RecordingMachine
 
+pytestmark = pytest.mark.gate
+
 
 def status_of(cluster, server_id):
     return tables.status(cluster.operations[server_id].status())

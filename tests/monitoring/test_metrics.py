@@ -53,6 +53,7 @@ def test_the_leader_counts_how_it_has_confirmed_reads():
     assert [found[key] - before[key] for key in (f"txraft_read_confirmations_total{{{by}}}" for by in names)] == [2, 1]
 
 
+@pytest.mark.gate
 def test_each_request_is_counted_once_by_its_outcome():
     cluster = Watched()
     leader, (follower, other) = cluster.node(cluster.leader_id), cluster.followers
@@ -129,6 +130,7 @@ def test_the_guide_lists_each_metric_and_each_alert_and_the_rules_use_only_these
     assert {*re.findall(r"Txraft\w+", guide)} == {*re.findall(r"Txraft\w+", rules)}
 
 
+@pytest.mark.gate
 @needs_promtool
 def test_promtool_accepts_the_metrics():
     command = ["promtool", "check", "metrics"]
@@ -136,6 +138,7 @@ def test_promtool_accepts_the_metrics():
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
+@pytest.mark.full
 @needs_promtool
 def test_the_alert_rules_pass_their_tests():
     command = ["promtool", "test", "rules", pathlib.Path(__file__).with_name("alerts_test.yml")]

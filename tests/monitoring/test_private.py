@@ -11,6 +11,8 @@ from txraft.monitoring.monitor import Monitor
 from txraft.node.reason import HIDDEN
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 SECRET = "cleopatra"
 PATHS = ["/stat", "/metrics", "/livez", "/readyz", *(route.path for route in ROUTES if route.method == "GET")]
 

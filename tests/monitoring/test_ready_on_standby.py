@@ -10,6 +10,7 @@ from txraft.monitoring.health import Health
 from txraft.testing.world import server as simulated
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_copies", [True, False])
 def test_a_standby_that_differs_is_ready_only_if_it_has_a_copy_of_the_active_code(monkeypatch, has_copies):
     show_code(monkeypatch)

@@ -5,6 +5,8 @@ import pytest
 from tests.support.simulated_deployments import World, verdict, visible_code  # noqa: F401
 from tests.support.tills import priced
 
+pytestmark = pytest.mark.gate
+
 
 def with_refusing(count, size=3, **settings):
     world = World(size=size, code=priced, **settings).with_other_hosts()

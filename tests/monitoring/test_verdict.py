@@ -17,6 +17,8 @@ from txraft.node.diagnosis.status import Inspector
 from txraft.node.reason import Reason
 from txraft.testing.world.network import NetworkFaults
 
+pytestmark = pytest.mark.gate
+
 
 def codes(verdict):
     return [problem.code for problem in verdict.problems]
@@ -66,6 +68,7 @@ def test_a_dead_server_and_a_lost_majority_have_different_verdicts_and_one_line_
     assert ("warn", cluster.agreed().summary) in verdicts_in(logged) and cluster.agreed().state == "healthy"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("away_s", "levels"), [(50, ["info"] * 2), (65, ["info"] * 2 + ["warn"] * 2)])
 def test_a_clean_stop_gives_a_warning_only_if_the_server_stays_away(logged, away_s, levels):
     cluster = Watched()
@@ -356,7 +359,7 @@ def test_a_dead_learner_is_a_problem_but_no_failure():
     assert (codes(cluster.agreed()), cluster.agreed().failures_survived) == (["learner_down"], 1)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_leaders_that_change_again_and_again_are_a_problem_for_a_minute():
     cluster = Watched()
     for _ in range(5):
@@ -391,6 +394,7 @@ def test_a_machine_that_is_always_busy_is_behind_only_if_its_entries_wait_long(c
     assert {*codes(cluster.verdict(cluster.leader_id))} == expected
 
 
+@pytest.mark.full
 def test_a_follower_reports_its_whole_lag_for_as_long_as_it_lasts_and_stays_ready():
     cluster = Watched()
     slow = cluster.followers[0]

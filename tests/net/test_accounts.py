@@ -93,6 +93,7 @@ def in_namespace(options, code):
     return done.stdout.strip()
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize(("options", "expected"), [(["--map-user=1000"], "True"), (["--user"], "False")])
 def test_a_user_namespace_names_peers_unless_all_look_like_the_server(options, expected):

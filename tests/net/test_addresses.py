@@ -41,6 +41,7 @@ def test_an_address_is_read_in_its_canonical_form(text: str, address: tuple[str,
     assert parse_address(text, 44497) == address
 
 
+@pytest.mark.full
 @given(host=HOSTS, port=PORTS)
 def test_a_formatted_address_can_be_read(host: str, port: int) -> None:
     assert parse_address(format_address(host, port), None) == (host, port)

@@ -56,6 +56,7 @@ def cut(stream: bytes, places: list[int]) -> list[bytes]:
     return [stream[start:stop] for start, stop in pairwise(edges)]
 
 
+@pytest.mark.gate
 @given(payloads=PAYLOADS, places=st.lists(st.integers(0, 10_000), max_size=12))
 def test_payloads_do_not_depend_on_how_the_stream_is_cut(payloads: list[bytes], places: list[int]) -> None:
     stream = b"".join(map(frame, payloads))

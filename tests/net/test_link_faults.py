@@ -5,6 +5,7 @@ from __future__ import annotations
 from struct import pack
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock
@@ -140,6 +141,7 @@ class Faults(SynchronousTestCase):
             Caller(self.network, "s2").say(hello_frame("s1", "s3"))
         self.assertEqual(len(lines), 1)
 
+    @pytest.mark.gate
     def test_the_memory_of_logged_faults_is_bounded(self) -> None:
         for number in range(1500):
             Caller(self.network, "s2").say(hello_frame(f"x{number}", "s2"))
@@ -247,6 +249,7 @@ class Slowness(SynchronousTestCase):
         self.network.advance(10 * HANDSHAKE_S, step=1)
         self.assertFalse(end.gone)
 
+    @pytest.mark.gate
     def test_a_server_can_connect_despite_a_thousand_idle_connections(self) -> None:
         """N03"""
         callers = [Caller(self.network, "s2", host=f"10.1.{number // 250}.{number % 250}") for number in range(1000)]

@@ -80,6 +80,7 @@ class Sockets(TestCase):
     def _connected(one: Server, two: Server) -> bool:
         return one.transport.link_status(two.address) == "connected"
 
+    @pytest.mark.full
     def test_messages_of_all_sizes_arrive_in_both_directions(self) -> Deferred[None]:
         return Deferred.fromCoroutine(self._messages_flow())
 
@@ -113,6 +114,7 @@ class Sockets(TestCase):
             self.assertTrue(handle.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
             self.assertEqual(tcp_timeouts(handle), [5, 2, 3, 10])
 
+    @pytest.mark.full
     def test_a_restarted_server_is_connected_again(self) -> Deferred[None]:
         return Deferred.fromCoroutine(self._restarts())
 

@@ -222,6 +222,7 @@ class ConnectionTests(TestCase):
         await server.lost
         self.assertEqual(received, b"\0hello" + data)
 
+    @pytest.mark.full
     @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
     async def test_data_goes_on_after_the_key_updates_of_openssl(self) -> None:
         """A line with K makes `s_client` update its keys, and ask the server to do the same."""

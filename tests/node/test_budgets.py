@@ -124,6 +124,7 @@ def one_by_one(cluster: Cluster, request: Callable[[], object], count: int) -> N
         cluster.run(0.01)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("method", "asked", "budgets"),
     [("propose", 0, [2, 2, 2]), ("propose", 1, [2, 3, 2]), ("read", 0, [2, 0, 1]), ("read", 1, [2, 2, 1])],
@@ -178,6 +179,7 @@ def calls_of_a_tick(may_sleep: bool = True) -> list[float]:
     return [calls[node._server] / 160 for node in nodes]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("method", "asked", "budgets"),
     [
@@ -194,6 +196,7 @@ def test_a_lone_request_stays_within_its_calls(method, asked, budgets):
     assert_within(found, budgets)
 
 
+@pytest.mark.gate
 def test_a_tick_stays_within_its_calls():
     """A server has 100 ticks a second, so a single request of 1 ms pays for a tenth of one."""
     assert_within(calls_of_a_tick(may_sleep=False), [83, 42, 42])
@@ -203,6 +206,7 @@ def test_a_tick_of_a_sleeping_server_stays_within_its_calls():
     assert_within(calls_of_a_tick(), [23, 13, 13])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("settings", [{}, {"machine": lambda: TypedStateMachine(Bank)}], ids=["plugin", "typed"])
 def test_an_idle_node_has_one_timer_for_each_heartbeat(settings):
     cluster = Cluster(seed=1, **settings)

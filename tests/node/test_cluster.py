@@ -28,6 +28,7 @@ def renamed(pattern: int) -> int:
     return min(sum(1 << LINKS.index((name[a], name[b])) for a, b in cut) for name in names)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pattern", [pattern for pattern in range(64) if renamed(pattern) == pattern])
 def test_with_any_links_dead_a_connected_majority_has_a_leader_and_commits(pattern):
     """E14: every set of dead directed links between three servers. A fully connected majority must work."""
@@ -44,6 +45,7 @@ def test_with_any_links_dead_a_connected_majority_has_a_leader_and_commits(patte
     assert any(commits) is is_possible
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("part", seeds(1, 20))
 def test_with_any_links_of_five_dead_a_connected_majority_commits(part):
     """E14: a sample of the sets of dead links. Two of three spare a majority."""
@@ -117,6 +119,7 @@ def test_a_leader_whose_disk_hangs_steps_down():
     assert "disk" in " ".join(old.status().waiting_for)
 
 
+@pytest.mark.full
 def test_a_crash_of_all_servers_loses_nothing_acknowledged():
     """R13, DUR: all servers lose power right after the acknowledgements."""
     for seed in range(30):
@@ -144,6 +147,7 @@ def test_a_single_server_with_a_slow_disk_becomes_leader():
     assert cluster.elect(seconds=10).status().term == 2
 
 
+@pytest.mark.gate
 def test_disks_that_take_half_an_election_timeout_do_not_prevent_a_leader():
     for seed in range(20):
         cluster = Cluster(seed=seed)

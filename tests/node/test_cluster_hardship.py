@@ -18,6 +18,8 @@ from txraft.node import RaftNode
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 
 def test_the_simulation_notices_a_disk_that_loses_durable_data():
     """At every restart, the simulation compares the recovered log with the one that was in memory."""
@@ -149,6 +151,7 @@ def test_clients_that_write_more_than_the_disks_can_take_depose_no_leader():
     assert cluster.leader_count == 1
 
 
+@pytest.mark.full
 def test_a_run_is_the_same_without_asserts():
     """T15: a simulation with its checks gives the same result under `python -O`."""
     program = "from tests.support.seed_runs import run_seed; print(__debug__, run_seed(2))"

@@ -17,6 +17,8 @@ from txraft.server import collector as module
 from txraft.server.collector import FREEZE_S, LOOK_S, PERIOD_MS, SMALL_HEAP_BLOCKS, Collector, Usage
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 PERIOD_S = PERIOD_MS / 1000
 
 

@@ -1,5 +1,7 @@
 """A plugin may read its machine directly only once that machine has the cluster's state."""
 
+import pytest
+
 from tests.support.nodes import Outcome, started
 from txraft.core.change import Change
 from txraft.testing.world.cluster import Cluster
@@ -28,6 +30,7 @@ def written(count):
     return cluster, leader, next(name for name in cluster.founders if name != leader.settings.server_id)
 
 
+@pytest.mark.gate
 def test_a_server_that_lost_its_disk_is_not_read_until_it_has_caught_up():
     cluster, leader, name = written(60)
     cluster.crash(name)

@@ -18,6 +18,8 @@ from txraft.node.machine import timers
 from txraft.storage.state_file import StateFile
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 
 def answer(cluster: Cluster, deferred: Any) -> Any:
     found: list[Any] = []

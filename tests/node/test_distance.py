@@ -10,6 +10,8 @@ from txraft.node.report_kinds import ReportKind
 from txraft.seams import LinkDiagnosis, LinkState
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 
 def place(cluster, round_trip_s, distant=None):
     """Put this distance between all servers, or only between `distant` and the others."""

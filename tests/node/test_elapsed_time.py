@@ -57,6 +57,7 @@ def test_a_command_just_before_an_operators_request_gets_the_present_time(kind):
     assert raft.log.last_elapsed_ms - last_ms == pytest.approx(8, abs=1)
 
 
+@pytest.mark.gate
 def test_a_lease_ends_without_a_client_and_then_nothing_is_written():
     cluster = with_lease()
     [index] = last_indexes(cluster)
@@ -87,6 +88,7 @@ def test_setting_the_clocks_changes_no_lease(day_s):
     assert ended(cluster) == [1, 1, 1]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_new_leaders_neither_cut_nor_prolong_a_lease(seed):
     """The others have restarted since the last entry, so they know the time only from heartbeats."""

@@ -78,6 +78,7 @@ def test_a_state_that_must_not_be_in_a_snapshot_is_not_saved(obstacle):
     assert str(caught.value) == obstacle.why
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("owner", "name", "value"), [("raft", "is_restored", False), ("_server", "is_quarantined", True)]
 )

@@ -89,6 +89,7 @@ class ForkerTests(TestCase):
             await self.forker.run(job)
         self.assertEqual(caught.exception.raised, "ValueError")
 
+    @pytest.mark.full
     async def test_the_death_of_a_child_is_reported(self) -> None:
         with self.assertRaisesRegex(ChildFailed, "^signal 9$"):
             await self.forker.run(lambda alive: os.kill(os.getpid(), signal.SIGKILL))
@@ -96,6 +97,7 @@ class ForkerTests(TestCase):
             await self.forker.run(lambda alive: os._exit(0))
         self.assertEqual(caught.exception.raised, "")
 
+    @pytest.mark.full
     async def test_a_silent_child_is_killed(self) -> None:
         lock = threading.Lock()
         lock.acquire()
@@ -108,6 +110,7 @@ class ForkerTests(TestCase):
         self.patch(os, "closerange", lambda first, stop: None if stop - first < 1 << 20 else os._exit(1))
         await self.forker.run(lambda alive: None)
 
+    @pytest.mark.full
     async def test_a_child_that_reports_regularly_may_take_long(self) -> None:
         def job(alive: Callable[[], None]) -> None:
             for _ in range(40):
@@ -116,6 +119,7 @@ class ForkerTests(TestCase):
 
         await Forker(reactor, silence_s=2).run(job)
 
+    @pytest.mark.full
     async def test_a_pause_of_the_parent_is_no_silence_of_the_child(self) -> None:
         def job(alive: Callable[[], None]) -> None:
             while not self.path.exists():
@@ -147,6 +151,7 @@ class ForkerTests(TestCase):
         await until(lambda: children() == self.children)
         await until(lambda: len(os.listdir("/dev/fd")) == self.descriptors)
 
+    @pytest.mark.full
     async def test_a_child_exits_when_its_parent_dies(self) -> None:
         def parent(alive: Callable[[], None]) -> None:
             pid = os.getpid()
@@ -211,6 +216,7 @@ class ForkerTests(TestCase):
         self.assertEqual(printed.getvalue(), "one\nunfinished\n")
         self.assertEqual([formatEvent(each) for each in events if each["log_namespace"] == "plugin"], ["{x}"])
 
+    @pytest.mark.full
     async def test_long_output_arrives_whole_between_signs_of_life_up_to_a_limit(self) -> None:
         def work() -> bytes:
             signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
@@ -225,6 +231,7 @@ class ForkerTests(TestCase):
         self.assertTrue(printed.getvalue() == line * 3)
         self.assertEqual(sum("its further output is discarded" in formatEvent(each) for each in events), 1)
 
+    @pytest.mark.full
     async def test_an_endless_loop_that_prints_is_killed(self) -> None:
         def job(alive: Callable[[], None]) -> None:
             while True:

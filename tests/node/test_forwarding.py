@@ -121,6 +121,7 @@ def test_a_server_outside_of_any_cluster_refuses_requests_at_once():
         assert "not a member of a cluster; run `raftctl add` on a member" in str(error)
 
 
+@pytest.mark.gate
 def test_a_removed_server_refuses_requests_at_once():
     """Those that clients send while it is being removed are answered or refused soon."""
     cluster, leader, follower = led()
@@ -150,6 +151,7 @@ def test_a_removed_server_that_knows_no_leader_says_that_it_was_removed():
             assert str(error) == "not the leader, because this server was removed from the cluster; ask a member"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["never a member", "a member with its last disk"])
 def test_a_new_server_that_loses_its_leader_while_it_catches_up_does_not_say_that_it_was_removed(is_wiped):
     cluster = Cluster(seed=1, passive=1)
@@ -360,6 +362,7 @@ def never_ask_again(follower: RaftNode) -> None:
     follower._forwarder.outbox._ask_at = inf
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("handshakes", [1, 3])
 @pytest.mark.parametrize("count", [1, WINDOW])
 def test_answers_that_were_lost_with_a_link_arrive_before_their_entries(count, handshakes):

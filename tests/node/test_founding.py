@@ -109,6 +109,7 @@ def test_a_server_with_another_list_is_named_and_may_be_corrected(other):
     assert cluster.elect().raft.membership.voters == ("s1", "s2", "s3")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("size", "more"), [(1, 2), (1, 4), (3, 1), (3, 2), (2, 3)])
 @pytest.mark.parametrize("is_reachable", [True, False])
 def test_servers_that_a_longer_list_names_wait_to_be_added(size, more, is_reachable):
@@ -138,6 +139,7 @@ def test_a_server_that_entry_1_names_votes_and_joins_although_it_is_empty(size):
     assert result(cluster, cluster.elect().propose(b"y")) == 2
 
 
+@pytest.mark.gate
 @SIZES
 def test_a_wiped_server_gives_no_vote_to_one_that_has_been_away_since_entry_1(size):
     cluster = Cluster(size=size)
@@ -157,6 +159,7 @@ def test_a_wiped_server_gives_no_vote_to_one_that_has_been_away_since_entry_1(si
     assert result(cluster, cluster.elect().propose(b"y")) == 2
 
 
+@pytest.mark.gate
 @SIZES
 def test_a_wiped_majority_bootstraps_nothing_while_the_rest_is_down_or_has_data(size):
     cluster = with_data(size=size)
@@ -173,6 +176,7 @@ def test_a_wiped_majority_bootstraps_nothing_while_the_rest_is_down_or_has_data(
     assert are_empty(cluster, *wiped)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("size", [1, 3])
 def test_wiped_servers_bootstrap_nothing_once_an_unlisted_member_has_connected(size):
     cluster = with_data(size=size, passive=size + 1)
@@ -384,6 +388,7 @@ def without_a_follower(**options):
     return cluster, gone, other
 
 
+@pytest.mark.gate
 def test_a_removed_server_is_not_claimed_after_an_election_or_a_restart():
     cluster, gone, other = without_a_follower()
     leader_id = cluster.leader().settings.server_id
@@ -399,6 +404,7 @@ def test_a_removed_server_is_not_claimed_after_an_election_or_a_restart():
     assert cluster.leader() is not None
 
 
+@pytest.mark.gate
 def test_a_removed_server_is_not_claimed_by_a_member_that_has_missed_the_removal():
     cluster, gone, late = without_a_follower(size=5)
     cluster.crash(late)

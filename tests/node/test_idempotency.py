@@ -202,6 +202,7 @@ def test_the_comparison_of_replicas_finds_a_lost_key():
     assert odd.sessions.comparisons.last.alarms[odd.raft.server_id].parts == (idempotency.PART,)
 
 
+@pytest.mark.gate
 def test_a_key_outlives_a_deployment_of_changed_code(monkeypatch):
     show_code(monkeypatch)
     world = World()
@@ -358,6 +359,7 @@ class WithKeys(Simulation):
         return KeyClients(lambda: int(self.cluster.clock.now * 1e9))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(3, 24))
 def test_each_command_is_applied_once_under_faults(seed):
     simulation = WithKeys(Options.expand(seed, "sessions"))

@@ -144,6 +144,7 @@ def test_a_wiped_server_says_why_it_is_refused_until_it_is_added_again():
     assert cluster.node("s4").status().waiting_for == ()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("waits_s", [0.0, 20.0])
 def test_a_removed_server_that_came_back_and_was_then_wiped_can_be_added(waits_s):
     """M10: the leader has met the old server again, as a stranger or while it was being removed."""
@@ -199,6 +200,7 @@ def test_a_new_server_catches_up_from_a_leader_that_old_memberships_know_by_anot
     assert getattr(membership, "voters", membership) == ("s1", "s2", "s3", "s4")
 
 
+@pytest.mark.gate
 def test_two_wiped_founders_found_no_new_cluster_while_the_third_is_reachable():
     cluster = running_cluster(seed=7)
     for server_id in ("s2", "s3"):

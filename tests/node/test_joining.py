@@ -12,6 +12,8 @@ from txraft.node.members.joining import MAX_APPLICANTS
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 
+pytestmark = pytest.mark.gate
+
 SLOW = {"heartbeat_rate": 400, "min_election_timeout": 600, "max_election_timeout": 1000}
 THREE, FOUR = ("s1", "s2", "s3"), ("s1", "s2", "s3", "s4")
 

@@ -22,6 +22,7 @@ def test_late_timers_do_not_delay_an_election(seed: int) -> None:
     assert cluster.run_until(lambda: any(node.raft.term > term for node in cluster.running()), seconds=0.5)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("paused", [1, 3])
 @pytest.mark.parametrize("seed", range(5))
 def test_no_server_campaigns_because_of_a_pause(seed: int, paused: int) -> None:

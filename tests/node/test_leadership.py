@@ -18,6 +18,8 @@ from txraft.testing.checks.endings import Endings
 from txraft.testing.faults.profiles import PROFILES
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 STEADY_S, REST_S = 1.0, 8.0
 
 
@@ -291,6 +293,7 @@ def test_a_follower_that_replays_quick_commands_does_not_make_the_leader_slow():
 # -- priority
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("writer", ["s1", "s2", "s3"])
 def test_the_highest_priority_takes_over_after_a_while_and_no_write_fails(writer):
     cluster = Ranked(0, 1, 5, 1, 2)
@@ -383,6 +386,7 @@ def test_the_transfer_of_a_stop_does_not_last():
     assert leads_within(cluster, "s3", 2 * STEADY_S)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("part", ["disk", "machine"])
 def test_a_slow_leader_does_not_come_back_before_it_has_been_quick_for_a_while(part):
     cluster = Ranked(5, 1, 1)

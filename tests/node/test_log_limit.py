@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
+import pytest
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
@@ -18,6 +19,8 @@ from txraft.node import RaftNode
 from txraft.node.snapshots.log_limit import LogGrowth
 from txraft.node.snapshots.taking import URGENT_RETRY_S
 from txraft.testing.world.cluster import Cluster
+
+pytestmark = pytest.mark.gate
 
 LOG_BYTES = 1000
 LIMIT = 3
@@ -106,6 +109,7 @@ def slow_snapshots(cluster: Cluster, *server_ids: str, seconds: float = 1000.0) 
 
 
 class LeaderTests(SynchronousTestCase):
+    @pytest.mark.full
     def test_a_leader_refuses_commands_until_there_is_a_snapshot(self) -> None:
         """S10: a child that gets no CPU must not fill the disk."""
         cluster = cluster_of(3)

@@ -32,6 +32,8 @@ from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.storage.writer import WriterThread
 
+pytestmark = pytest.mark.full
+
 FORKS = 1000
 reactor: Any = installed_reactor
 
@@ -122,7 +124,6 @@ class ManyForks(TestCase):
         machine.restore(chunks)
         return machine
 
-    @pytest.mark.soak
     async def test_a_thousand_children_write_snapshots_and_none_hangs(self) -> None:
         taker = self.taker(silence_s=60)
         writes, began = self.busy.writes, self.machine.applied_index

@@ -5,6 +5,8 @@ import pytest
 from txraft.core.change import Change
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 THREE = ("s1", "s2", "s3")
 
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from decimal import Decimal, localcontext
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.nodes import Outcome, started
@@ -300,6 +301,7 @@ class Ends(SynchronousTestCase):
         self.flushLoggedErrors()
 
 
+@pytest.mark.gate
 class Slices(SynchronousTestCase):
     def test_a_slow_machine_does_not_delay_heartbeats(self) -> None:
         """T08: 400 commands of 5 ms each take 2 s, yet no server campaigns."""

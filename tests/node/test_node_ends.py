@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 from unittest import mock
 
+import pytest
 from twisted.internet.error import CannotListenError
 from twisted.logger import Logger, eventAsText, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
@@ -61,6 +62,7 @@ class LeadershipLost(SynchronousTestCase):
         self.assertIsInstance(proposed.value, OutcomeUnknown)
         self.assertIsInstance(read.value, NotLeader)
 
+    @pytest.mark.gate
     def test_committed_durable_entries_are_answered_after_the_leadership_was_lost(self) -> None:
         """C10: the outcome is known, so the client gets it."""
         clusters: list[Cluster] = []
@@ -91,6 +93,7 @@ class Stop(SynchronousTestCase):
         cluster.run(10)
         self.assertEqual((stopped.fired, failed.fired, node.failure), ([None], [], None))
 
+    @pytest.mark.gate
     def test_any_callback_may_stop_the_server(self) -> None:
         """T07, T13: whichever request ends first, every request is answered and the server does not fail."""
         actions: list[Callable[[RaftNode], Any]] = [
@@ -251,6 +254,7 @@ class Commands(SynchronousTestCase):
         for server in cluster.servers.values():
             self.assertEqual(server.machine.commands, [b"a", b"b"])
 
+    @pytest.mark.gate
     def test_a_machine_that_changes_its_argument_changes_no_log(self) -> None:
         """T05: a machine must not do that, but it only has a copy."""
 

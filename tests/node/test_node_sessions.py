@@ -79,6 +79,7 @@ def move_leadership(cluster: Cluster, to: str) -> RaftNode:
     return cluster.elect()
 
 
+@pytest.mark.gate
 def test_a_command_repeated_at_the_next_leader_is_applied_once():
     """C07, C10."""
     cluster, old = started()

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+import pytest
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -155,6 +156,7 @@ class TakingTests(SynchronousTestCase):
         take(cluster, leader.settings.server_id)
         self.assertEqual(leader.status().snapshots.taking.failure, "")
 
+    @pytest.mark.gate
     def test_the_age_of_the_newest_snapshot_is_known_after_a_restart(self) -> None:
         cluster = Cluster(size=1)
         cluster.start()
@@ -278,6 +280,7 @@ class SendingTests(SynchronousTestCase):
         cluster.run(1)
         self.assertEqual(raft.log.base_index, index)
 
+    @pytest.mark.gate
     def test_a_receiver_that_crashes_has_the_old_state_or_the_new_one(self) -> None:
         """S06, S07, S14: it crashes in each call of its disk in turn."""
         found = {self._die_in_call(number) for number in range(1, 40)}
@@ -308,6 +311,7 @@ class SendingTests(SynchronousTestCase):
         cluster.network.heal()
         self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10), 60))
 
+    @pytest.mark.gate
     def test_a_partial_snapshot_goes_once_a_new_leader_has_sent_its_entries(self) -> None:
         cluster = Cluster()
         leader, away = behind(cluster)
@@ -349,6 +353,7 @@ class SendingTests(SynchronousTestCase):
         disk.free = 8 << 20
         self.assertTrue(cluster.run_until(lambda: "/data/snapshots/.reserve" in disk.file_names()))
 
+    @pytest.mark.gate
     def test_a_full_disk_causes_one_quiet_attempt_at_a_snapshot(self) -> None:
         cluster = Cluster(1)
         cluster.start()
@@ -364,6 +369,7 @@ class SendingTests(SynchronousTestCase):
             cluster.run(0.1)
         self.assertEqual((begin.call_count, leader.status().snapshots.taking.failure), (1, ""))
 
+    @pytest.mark.gate
     def test_a_receiver_with_a_full_disk_says_so_and_gets_the_snapshot_later(self) -> None:
         """S10, D08."""
         cluster = Cluster()
@@ -392,6 +398,7 @@ class SendingTests(SynchronousTestCase):
         self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 11), 60))
         self.assertEqual(receiver.status().snapshots.failure, "")
 
+    @pytest.mark.gate
     def test_a_receiver_whose_quota_is_used_up_does_not_log_each_attempt(self) -> None:
         """D08: the disk itself has room. So the server begins to receive, several times a second."""
         cluster = Cluster()

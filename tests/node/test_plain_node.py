@@ -32,6 +32,7 @@ def plain_nodes(monkeypatch):
     monkeypatch.setattr("txraft.testing.checks.endings.Endings._require_equal_replicas", lambda self: None)
 
 
+@pytest.mark.gate
 def test_importing_the_node_loads_no_other_layer(tmp_path):
     program = "import sys, txraft; old = {*sys.modules}; import txraft.node.node; print(*sys.modules.keys() - old)"
     loaded = {*re.findall(r"txraft\.(\w+)", run([sys.executable, "-c", program], tmp_path).stdout)}
@@ -50,6 +51,7 @@ def test_a_plain_leader_commits_takes_a_snapshot_and_leaves():
     assert cluster.leader() not in (None, leader)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("profile", ["standard", "partitions", "members", "snapshots"])
 def test_plain_nodes_are_safe_and_linearizable_under_faults(profile):
     report = run_seed(1, profile)

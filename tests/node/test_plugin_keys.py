@@ -155,6 +155,7 @@ def test_a_repetition_after_an_unknown_outcome_runs_once_across_a_failover():
     assert counts(cluster) == {1}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("end", [World.stop, World.kill])
 @pytest.mark.parametrize(("kind", "code"), [(HASHED, plain_hashed_worded), (PLUGIN, plain_worded)])
 def test_a_release_with_the_same_state_but_different_results_repeats_the_first_result(monkeypatch, kind, code, end):

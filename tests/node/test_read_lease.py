@@ -144,6 +144,7 @@ def test_a_ports_query_looks_at_the_clock_that_counts_a_suspend(is_alone):
     assert waiter.answers == []
 
 
+@pytest.mark.gate
 def test_idle_servers_wake_no_more_often_than_without_the_key():
     def timers(cluster):
         cluster.run(5)
@@ -200,12 +201,14 @@ def last_read_and_first_write(old_rate=1.0, new_rate=1.0, transfers=False):
     return max(read_at), min(written_at)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("old_rate", "is_safe"), [(1.0, True), (0.92, True), (0.3, False)])
 def test_a_deposed_leaders_last_read_comes_before_the_first_write_unless_its_clock_is_far_too_slow(old_rate, is_safe):
     read_at, written_at = last_read_and_first_write(old_rate)
     assert (read_at < written_at) == is_safe
 
 
+@pytest.mark.gate
 def test_it_also_comes_first_after_a_transfer_from_the_slowest_clock_to_the_fastest():
     read_at, written_at = last_read_and_first_write(min(DRIFTS), max(DRIFTS), transfers=True)
     assert written_at - 0.1 < read_at < written_at
@@ -245,6 +248,7 @@ def test_a_new_leader_that_is_stopped_during_its_wait_answers_its_writes():
     assert not isinstance(written.value, Exception) and new.raft.role.name == "follower"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_a_load_of_slow_queries_is_not_taken_for_distance(is_alone):
     cluster, leader = leasing()
@@ -301,6 +305,7 @@ def test_a_real_server_has_a_clock_that_counts_a_suspend(monkeypatch):
     assert unstoppable_clock(SelectReactor.__new__(SelectReactor))() == 3600
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(2, 10))
 def test_reads_are_linearizable_under_faults(seed, monkeypatch):
     """With odd seeds, the reads are like those of a port that has a single client."""

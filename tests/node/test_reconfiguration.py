@@ -95,6 +95,7 @@ def test_a_removed_server_does_not_campaign_and_says_why():
     assert "removed" in " ".join(cluster.node(other).status().waiting_for)
 
 
+@pytest.mark.gate
 def test_a_server_that_was_removed_while_unreachable_learns_it_when_it_campaigns():
     """M09."""
     cluster = Cluster(seed=14)
@@ -243,6 +244,7 @@ def test_a_change_that_changes_nothing_succeeds_at_once():
     assert leader.raft.log.last_index == last_index
 
 
+@pytest.mark.gate
 def test_followers_and_stopped_servers_refuse_a_change():
     cluster = Cluster(seed=9)
     cluster.start()

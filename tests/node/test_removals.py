@@ -14,6 +14,8 @@ from txraft.errors import NotLeader
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 
 def leaders(cluster: Cluster) -> list[RaftNode]:
     return [node for node in cluster.running() if node.status().role == "leader"]

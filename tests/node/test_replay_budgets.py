@@ -52,6 +52,7 @@ def calls_of_a_restart(count, is_quiet, is_clean):
     return calls
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("is_quiet", "is_clean", "budgets"),
     [(False, False, [15, 19]), (True, False, [84, 334]), (False, True, [5, 0])],

@@ -153,6 +153,7 @@ def test_an_unreadable_snapshot_changes_nothing(server):
     assert machine.commands == []
 
 
+@pytest.mark.gate
 def test_machines_with_prepared_restore_start_and_receive_snapshots():
     """S08: the witness compares the digests of all states."""
     cluster = Cluster(machine=KeyValueMachine)

@@ -35,6 +35,7 @@ def test_pending_requests_end_without_a_result(site):
     assert errors_of(cluster, *pending) == [Stopped, Stopped, OutcomeUnknown]
 
 
+@pytest.mark.gate
 def test_new_requests_and_health_name_the_reason_until_it_is_lifted(site):
     cluster, node = site
     server_id = node.settings.server_id

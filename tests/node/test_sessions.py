@@ -255,6 +255,7 @@ def test_later_changes_do_not_show_in_an_image():
     assert b"".join(latest) == again
 
 
+@pytest.mark.gate
 def test_a_large_table_has_many_chunks():
     replica = Replica(max_sessions=20_000)
     for _ in range(20_000):

@@ -51,6 +51,7 @@ def require_no_election(cluster: Cluster, leader_id: str, seconds: float) -> Non
     assert len({node.raft.applied_index for node in cluster.running()}) == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("leader_s", "follower_s"), [(0.2, 0.2), (3, 3), (2, 5), (5, 2)])
 @pytest.mark.parametrize("is_forwarded", [False, True])
 @pytest.mark.parametrize("size", [3, 5])
@@ -72,6 +73,7 @@ def test_a_slow_command_leaves_the_leader_in_place_while_a_server_is_down(size):
     require_no_election(cluster, leader_id, 6)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(4))
 def test_slow_commands_among_quick_ones_from_all_servers_cost_no_election(seed):
     cluster, leader_id, _ = led(seed=seed)
@@ -83,6 +85,7 @@ def test_slow_commands_among_quick_ones_from_all_servers_cost_no_election(seed):
     require_no_election(cluster, leader_id, 20)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("leader_s", [0.5, 1.5])
 def test_slow_commands_in_a_row_cost_no_election_although_the_servers_drift_apart(leader_s, monkeypatch):
     # Like a typed machine, this one then returns after each slow command.
@@ -116,6 +119,7 @@ def test_a_leader_that_dies_in_a_slow_command_is_replaced_after_three_times_its_
     assert cluster.run_until(lambda: cluster.leader_count == 2, 3 * 2.0 - 1 + FAILOVER_S)
 
 
+@pytest.mark.gate
 def test_followers_wait_at_most_30_seconds_after_a_slow_command():
     cluster, leader_id, _ = led()
     slow_down(cluster, **dict.fromkeys(cluster.ids, 100.0))
@@ -162,6 +166,7 @@ def test_the_requests_at_a_follower_outlast_a_command_that_is_longer_than_forwar
     assert [hasattr(outcome, "check") for outcome in outcomes] == [False, False]
 
 
+@pytest.mark.gate
 def test_a_follower_with_a_backlog_of_slow_commands_votes_when_its_leader_dies():
     cluster, leader_id, (behind_id, _) = led()
     slow_down(cluster, **dict.fromkeys(cluster.ids, 0.1))
@@ -218,6 +223,7 @@ def test_all_servers_apply_a_command_at_the_same_time():
     assert cluster.run_until(lambda: len(outcomes) > 20, 20 * 0.07)
 
 
+@pytest.mark.gate
 def test_a_read_expires_at_a_follower_that_lags_in_slow_commands():
     cluster, leader_id, (behind_id, other_id) = led(forward_timeout=1000)
     slow_down(cluster, **{leader_id: 0, behind_id: 0.06, other_id: 0})

@@ -7,6 +7,8 @@ import pytest
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 
 def led(size: int = 3, seed: int = 1) -> tuple[Cluster, str]:
     cluster = Cluster(seed=seed, size=size)
@@ -43,6 +45,7 @@ def write_for(cluster: Cluster, seconds: float, node: RaftNode, clients: int = 1
     return failures
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("part", ["disk", "machine"])
 @pytest.mark.parametrize(("size", "clients", "pause_s"), [(3, 1, 0.05), (3, 1, 2.5), (5, 4, 0.05)])
 def test_a_slow_leader_is_replaced_within_ten_seconds_and_no_write_fails(part, size, clients, pause_s):
@@ -58,6 +61,7 @@ def test_a_slow_leader_is_replaced_within_ten_seconds_and_no_write_fails(part, s
     assert ("its disk needs 400 ms" if part == "disk" else "its state machine needs") in sentence
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("part", ["disk", "machine"])
 @pytest.mark.parametrize("clients", [1, 4])
 def test_if_all_are_slow_the_leader_stays(part, clients):

@@ -65,6 +65,7 @@ def test_an_idle_cluster_always_meets_a_bound_of_two_heartbeats(size):
     assert [answers_of(cluster, each, 0.5, 0.16) for each in cluster.ids] == [[20]] * size
 
 
+@pytest.mark.gate
 def test_each_server_answers_without_a_majority_until_the_bound_is_reached():
     cluster = started()
     cluster.network.partition(*([each] for each in cluster.ids))

@@ -21,6 +21,8 @@ from txraft.interfaces import IStateMachine
 from txraft.node.requests.admission import BUDGET_US
 from txraft.testing import Cluster
 
+pytestmark = pytest.mark.gate
+
 COMMAND_S = 0.01
 CAPACITY = 1 / COMMAND_S
 

@@ -14,6 +14,7 @@ def write(cluster: Cluster, *commands: bytes) -> None:
         cluster.run(0.2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("compacting", ["nobody", "the lone server", "the others"])
 def test_a_running_server_with_another_history_stops_and_stays_stopped(size, compacting):

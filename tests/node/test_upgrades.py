@@ -181,6 +181,7 @@ class Mailer(Machine):
     mails: Jobs[dict]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("older", "absent", "revision"), [([], [], 13), (["s3"], [], 12), ([], ["s3"], 13), (["s3"], ["s3"], 13)]
 )

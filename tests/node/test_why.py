@@ -37,6 +37,7 @@ def test_servers_of_a_healthy_cluster_have_nothing_to_say():
     assert [node.status().waiting_for for node in cluster.running()] == [(), (), ()]
 
 
+@pytest.mark.gate
 def test_a_busy_leader_has_nothing_to_say():
     cluster, leader, _ = started()
     for _ in range(100):
@@ -120,6 +121,7 @@ def test_a_refusal_names_the_leader_that_this_server_does_not_hear():
     assert cluster.run_until(lambda: told in why(cluster.node(victim)), 5), why(cluster.node(victim))
 
 
+@pytest.mark.gate
 def test_a_removed_server_that_cannot_learn_of_its_removal_says_how_to_find_out(logged):
     """M09: it follows no leader of an earlier term. Its log doesn't grow by several lines a second."""
     cluster, leader, others = started()

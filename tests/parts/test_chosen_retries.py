@@ -70,6 +70,7 @@ def listed(jobs):
     return [(each.state, each.attempt, each.due) for each in jobs.listing()]
 
 
+@pytest.mark.gate
 def test_a_retry_waits_for_its_delay_and_uses_an_attempt(cluster, shop):
     shop.charges.put("a", attempts=3, backoff=2 * DAY)
     assert work(shop.charges, lambda _: RetryIn(DAY)) == ["a"]
@@ -184,6 +185,7 @@ def test_a_choice_is_an_ordinary_failure_until_all_members_support_it(cluster, s
     assert "need txraft 0.15 on all servers" in caplog.text
 
 
+@pytest.mark.gate
 def test_choices_begin_with_the_level_and_need_no_version():
     log = Log.of_level(Level.V0_14, Shop)
     log.call(Shop.charges.put, "a")

@@ -178,6 +178,7 @@ class Timed(Machine):
         return len(self.db.execute("SELECT * FROM t"))
 
 
+@pytest.mark.gate
 def test_wake_the_leaders_commands_and_a_result_that_cant_be_sent_roll_back():
     log = Log(Timed)
     log.call(Timed.plan)
@@ -204,6 +205,7 @@ def test_a_hook_that_fills_the_database_fails_alone(size, rows):
     assert (timed.jobs.totals().failed, timed.rows()) == (1, rows)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("sql", "why"),
     [
@@ -380,6 +382,7 @@ def test_wrong_parameters_get_the_same_error_whether_the_statement_is_known_or_n
     assert errors[0] == errors[1]
 
 
+@pytest.mark.gate
 def test_sqlites_version_is_in_the_fingerprint_of_a_machine_with_a_database_only(monkeypatch):
     from tests.support.migrating.bank import Bank
 
@@ -512,6 +515,7 @@ def test_a_truncated_snapshot_changes_nothing(log, kept):
     assert values(log) == ["first"]
 
 
+@pytest.mark.gate
 def test_files_go_with_the_state_that_they_belong_to(tmp_path):
     gc.collect()
     before, replica, chunks = {*pages.descriptors}, TypedStateMachine(Open), Log(Open).replica.snapshot()
@@ -565,6 +569,7 @@ def test_immutable_state_and_txrafts_parts_are_accepted_but_not_what_a_subclass_
         served(other=Database)
 
 
+@pytest.mark.gate
 def test_a_part_may_have_the_database():
     class Mall(Machine):
         shop: Shop = Shop()

@@ -98,6 +98,7 @@ def names_in(data):
     return {*re.findall(rb"<\d{5}>", data)}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(2, 10))
 def test_a_restored_replica_goes_on_like_a_running_one_and_has_no_deleted_content(tmp_path, seed):
     rng, running, restored = random.Random(seed), Replica(tmp_path), Replica(tmp_path)
@@ -205,6 +206,7 @@ def backup_of(chunks, directory):
     return str(directory / "backup")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("can_compact", [True, False])
 @pytest.mark.parametrize("form", ["0.4", "whole", "sparse"])
 def test_an_export_has_the_rows_with_their_rowids_and_nothing_else(tmp_path, shrunk, monkeypatch, form, can_compact):
@@ -221,6 +223,7 @@ def test_an_export_has_the_rows_with_their_rowids_and_nothing_else(tmp_path, shr
         assert (rowids, connection.execute("PRAGMA integrity_check").fetchall()) == ([(7,), (9,), (2000,)], [("ok",)])
 
 
+@pytest.mark.gate
 def test_an_export_needs_no_apsw(tmp_path, shrunk):
     program = "import sys; sys.modules['apsw'] = None; from txraft.admin.cli.raftctl import main; sys.exit(main())"
     backup = backup_of(shrunk.snapshot(is_sparse=True), tmp_path)

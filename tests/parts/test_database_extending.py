@@ -82,6 +82,7 @@ ADDED = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("schema", ADDED)
 def test_each_way_to_a_version_gives_the_rows_of_a_new_cluster(schema, tmp_path):
     new = shop(schema, 2)
@@ -128,6 +129,7 @@ def test_triggers_fire_in_the_order_of_a_new_cluster():
     assert log.ask(Base.rows, "notes") == fresh.ask(Base.rows, "notes") == [["old"], ["new"]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("schema", "why"),
     [
@@ -184,6 +186,7 @@ SECOND = column("PLAIN", "a DEFAULT 2", OLD.replace(INDEX, ""))
 THIRD = column("PLAIN", "b DEFAULT 3", SECOND) + "CREATE INDEX by_name ON plain (a, b)"
 
 
+@pytest.mark.gate
 def test_a_later_class_replays_each_version_with_the_tables_that_it_had():
     log = filled(shop(SECOND, 2))
     log.append(log.replica.upgrade)
@@ -196,6 +199,7 @@ def test_a_later_class_replays_each_version_with_the_tables_that_it_had():
     assert (digest(stepwise), definitions(stepwise)) == (digest(jumping.replica), definitions(jumping.replica))
 
 
+@pytest.mark.gate
 def test_a_later_migration_finds_the_additions():
     second = shop(SECOND, 2)
 

@@ -64,6 +64,7 @@ def state(replica):
     return replica.transactions.store.freeze().digests(lambda count: None), replica.snapshot()[3:]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", seeds(1, 10))
 def test_a_failed_command_changes_nothing_and_a_restart_no_result(seed, tmp_path):
     rng, now_ms, outcomes = random.Random(seed), 0, []

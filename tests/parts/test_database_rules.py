@@ -94,6 +94,7 @@ CLOCKS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("call", "value"), CLOCKS.items())
 def test_now_is_the_time_of_the_entry_in_statements_defaults_triggers_and_views(call, value):
     log = Log(
@@ -124,6 +125,7 @@ def test_a_date_function_with_too_many_arguments_fails_alike_each_time():
             log.call(Base.write, f"SELECT date(0{', 1' * 1000})")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("zone", ["'localtime'", "'U' || 'TC'", "x'757463'", "'+1 day', " * 9 + "'utc'"])
 @pytest.mark.parametrize("call", ["date('now', {})", '"DateTime" (0, {})', "strftime('%H', 0, {})"])
 def test_the_time_zone_is_refused_also_in_a_view_after_a_restart(call, zone):
@@ -133,6 +135,7 @@ def test_the_time_zone_is_refused_also_in_a_view_after_a_restart(call, zone):
             log.ask(Base.read, sql)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("call", ["date(v)", "date(v, '+1 day')", "strftime('%Y', (v), '+' || 1 || ' day')"])
 @pytest.mark.parametrize(
     "schema",
@@ -159,6 +162,7 @@ def test_a_default_may_use_now_beside_an_index_with_other_modifiers():
     assert log.call(Base.write, "INSERT INTO t DEFAULT VALUES RETURNING v, w") == [[TOMORROW, NOW]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("step", "why"),
     [
@@ -281,6 +285,7 @@ def with_deleted_id(log):
     return log
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("steps", "next_id"),
     [
@@ -350,6 +355,7 @@ print(apsw.Connection(":memory:").pragma("recursive_triggers") if {is_shared} el
 SETTINGS = "apsw.allow_missing_dict_bindings(True); [*map(apsw.Connection.close, apsw.connections())]; "
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("before", "is_shared"),
     [
@@ -373,6 +379,7 @@ def add_functions(connection):
     connection.create_collation("by_length", lambda a, b: len(a) - len(b))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("sql", "name"),
     [

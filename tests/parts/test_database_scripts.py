@@ -130,6 +130,7 @@ def test_a_script_fails_if_the_schema_has_changed_since_its_trial():
     assert log.call(Base.run, "SELECT age FROM guests") == [[7]]
 
 
+@pytest.mark.gate
 def test_a_server_restarts_at_any_entry_between_scripts(tmp_path):
     log = booked()
     trigger = "CREATE TRIGGER t AFTER DELETE ON stays BEGIN INSERT INTO more VALUES (random()); END; -- the end"
@@ -167,6 +168,7 @@ def test_each_schema_since_the_version_may_be_declared_and_no_other():
         TypedStateMachine(hotel(CHECKED)).restore(backup)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("schema", [OLD, OLD + MORE, OLD + UNIQUE + MORE])
 def test_a_higher_version_keeps_what_a_script_has_made(schema):
     log = booked()
@@ -184,6 +186,7 @@ def test_a_higher_version_keeps_what_a_script_has_made(schema):
 HARM = "CREATE TRIGGER harm AFTER INSERT ON guests BEGIN DELETE FROM stays; END;"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_scripted", [False, True])
 @pytest.mark.parametrize(
     ("made", "script", "name"),

@@ -31,6 +31,8 @@ from txraft.server.machine_files import LOOK_S, HoldingForker, IndexCheck, Machi
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 ORDER = encode_call(Shop.order, ("ann", 1), {})
 
 

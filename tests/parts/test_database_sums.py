@@ -51,6 +51,7 @@ def count_steps(store):
 # -- when they stay known
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("option", ["", "WITHOUT ROWID"])
 @pytest.mark.parametrize("kind", sorted({*TYPES}))
 def test_an_old_row_is_subtracted_with_the_defaults_of_added_columns(kind, option):
@@ -73,6 +74,7 @@ def test_a_row_is_counted_once_whatever_its_key_becomes(kind, key):
         assert known(store) == ["t"], value
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_named", [False, True])
 def test_large_rows_after_small_ones_are_no_bulk(is_named):
     store = filled()
@@ -207,6 +209,7 @@ def test_a_store_is_freed_without_the_garbage_collector(tmp_path, request):
     assert [each() for each in last] == [None] * 3
 
 
+@pytest.mark.gate
 def test_the_hook_does_not_keep_a_store_that_nobody_has_closed():
     store = filled()
     held = [*map(weakref.ref, (store, store.sums, store.connection))]

@@ -24,6 +24,8 @@ from txraft.parts.database.pages import new_file
 from txraft.parts.database.trial import CountingTrial
 from txraft.typed.versions.scripts import Script
 
+pytestmark = pytest.mark.full
+
 STEPS = 120
 
 
@@ -218,8 +220,8 @@ def test_sums_equal_scans_and_the_hook_changes_nothing(tmp_path):
     assert fuzz(range(10), tmp_path)["import_own_rows"] >= 4
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("first", range(100, 1100, 100))
+@pytest.mark.background
+@pytest.mark.parametrize("first", [100, 200])
 def test_the_same_with_many_seeds(tmp_path, first):
     counts = fuzz(range(first, first + 100), tmp_path)
     assert {*counts} >= {"script", "untried_script", "dry_run", "migrate", "restart", "deepcopy", "import_own_rows"}

@@ -56,6 +56,7 @@ def digest(replica):
     return replica.digest(lambda count: None)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize(
     ("schema", "why"),
@@ -82,6 +83,7 @@ def test_spaces_comments_case_and_order_are_no_change():
     assert log.replayed(other).snapshot() == log.replica.snapshot()
 
 
+@pytest.mark.gate
 def test_another_limit_begins_with_its_version_and_a_full_database_can_shrink():
     log, insert = booked(hotel(max_bytes=65536)), "INSERT INTO stays SELECT 1 FROM json_each('[" + "0," * 9000 + "0]')"
     log.call(Hotel.run, insert)
@@ -165,6 +167,7 @@ def test_a_migration_alters_rebuilds_or_copies_tables(change, steps, drop, guest
         log.call(Hotel.run, "DROP TABLE stays")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("step", "why"),
     [
@@ -215,6 +218,7 @@ def test_txraft_makes_the_simple_additions_that_a_migration_leaves_out(made):
 VISITS = SCHEMA.replace("stays", "visits")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("schema", "steps", "why"),
     [

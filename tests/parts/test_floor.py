@@ -215,6 +215,7 @@ def test_a_cluster_that_was_never_recovered_counts_on_after_a_restart(old: Clust
     assert (call(old, locks.renew, "a", 1), call(old, locks.acquire, "b", "x")) == (True, 2)
 
 
+@pytest.mark.gate
 def test_a_part_that_a_migration_adds_after_the_recovery_begins_at_the_floor_too() -> None:
     old = cluster_of(Plain, size=1)
     old.start()
@@ -250,6 +251,7 @@ def test_a_repeated_entry_does_nothing_and_a_wrong_clock_leaves_exact_numbers() 
     assert MAX_FLOOR < replica.machine.locks.acquire("b", "x") < 2**53
 
 
+@pytest.mark.gate
 def test_a_part_that_the_backup_lacks_begins_at_the_floor_too() -> None:
     before = replica_of(Plain)
     before.apply(2, [before.floor_entry("new")], NOW_MS)

@@ -190,6 +190,7 @@ def restored(chunks: list[str]) -> TypedStateMachine:
     return replica
 
 
+@pytest.mark.gate
 @FILES
 @pytest.mark.parametrize("start", ["log", "snapshot"])
 def test_a_frozen_log_gives_its_outcomes_and_its_state(path: pathlib.Path, start: str) -> None:

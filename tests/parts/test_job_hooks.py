@@ -66,6 +66,7 @@ def test_each_way_to_fail_for_good_calls_the_hook_once_and_nothing_else_does() -
     assert ([each.payload for each in charges.failed()], shop.seen) == ([["dies"]], [])
 
 
+@pytest.mark.gate
 def test_an_exception_of_a_hook_is_logged_and_stops_nothing() -> None:
     log = Log(Shop)
     charges = Shop.billing.charges
@@ -105,6 +106,7 @@ def test_a_hook_may_end_other_jobs_whose_leases_are_over() -> None:
     assert [(each.id, each.state) for each in strict.jobs.listing()] == [(1, "waiting")]
 
 
+@pytest.mark.gate
 def test_hooks_are_code_so_a_restored_a_copied_and_a_migrated_machine_have_theirs() -> None:
     class Later(Machine):
         version = 2

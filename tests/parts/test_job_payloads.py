@@ -82,6 +82,7 @@ def test_a_value_that_would_change_is_refused_and_named(payload: object, text: s
         delivered(Coordinator, Coordinator.jobs, payload)
 
 
+@pytest.mark.gate
 def test_declared_types_arrive_and_what_the_declaration_would_lose_is_refused() -> None:
     prices = {UUID(int=1): Decimal("1.10")}
     assert repr(delivered(Typed, Typed.prices, prices)) == repr(prices)

@@ -365,7 +365,7 @@ def cost_with(size: int) -> tuple[int, int]:
     return lines, Counted.comparisons
 
 
-@pytest.mark.parametrize("size", [20_000, pytest.param(1_000_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("size", [20_000, pytest.param(1_000_000, marks=pytest.mark.full)])
 def test_calls_cost_the_same_with_many_jobs_apart_from_the_heap(size: int) -> None:
     (few_lines, few_comparisons), (lines, comparisons) = cost_with(1100), cost_with(size)
     assert lines < 1.01 * few_lines
@@ -963,6 +963,7 @@ def random_step(jobs: Jobs, rng: random.Random) -> None:
     jobs.check()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("seed", "revision"), [(1, 2), (2, 3), (3, 1)])
 def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, monkeypatch) -> None:
     def exact_state() -> str:

@@ -12,6 +12,8 @@ from txraft.core.levels import CURRENT, Level
 from txraft.parts import Database, DatabaseError, Failed, InvalidStatement, Jobs, Locks, on_failed
 from txraft.testing import InMemory
 
+pytestmark = pytest.mark.gate
+
 PRICE = Decimal("9.50")
 OF_0_14 = {"": 1, "db": 9, "mails": 12, "locks": 2}
 REFUSING = {"": 1, "db": 13, "mails": 13, "locks": 2}

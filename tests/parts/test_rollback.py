@@ -52,6 +52,7 @@ def text_of(machine: Any) -> str:
     return repr([[getattr(part, name) for name in attributes_of(type(part))] for part in parts_in(machine).values()])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("revision", [1, 2])
 @pytest.mark.parametrize(("kind", "use"), [(Locks, use_locks), (Schedule, use_schedule)], ids=["locks", "schedule"])
 def test_a_rollback_leaves_the_state_as_it_was(kind: Any, use: Callable[..., None], revision: int, monkeypatch) -> None:

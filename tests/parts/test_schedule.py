@@ -135,8 +135,9 @@ CHANGES = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
-    ("zone", "change"), [*CHANGES[:2], *(pytest.param(*each, marks=pytest.mark.long) for each in CHANGES[2:])]
+    ("zone", "change"), [*CHANGES[:2], *(pytest.param(*each, marks=pytest.mark.full) for each in CHANGES[2:])]
 )
 @pytest.mark.parametrize("expression", ["30 2 * * *", "0,30 0-3,23 * * *", "*/20 * * * *", "15 */2 * * *", "0 0 * * *"])
 def test_slots_agree_with_the_library_when_the_clocks_change(zone: str, change: datetime, expression: str) -> None:

@@ -56,6 +56,7 @@ def in_sqlite(text):
         return contents(plain.execute)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "text",
     [
@@ -97,6 +98,7 @@ BOTH = ["cards", "orders"]
 NO_CHILDREN = "DELETE FROM orders; DELETE FROM cards;"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("text", "skipped"),
     [
@@ -123,6 +125,7 @@ def test_a_script_without_keys_runs_and_names_the_cascades_that_it_skips(text, s
     assert contents(lambda sql: log.call(Base.run, sql)) == in_sqlite(text)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("start", [ON, f"{ON} BEGIN; {OFF}", ON + DEFER])
 @pytest.mark.parametrize("more", ["", child(""), child("DEFERRABLE INITIALLY DEFERRED")])
 def test_a_table_is_replaced_with_its_child_rows_although_keys_are_on(start, more):

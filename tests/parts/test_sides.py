@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import sys
 from txraft.parts import Coordinator
@@ -13,6 +15,7 @@ print(*sys.modules)
 """
 
 
+@pytest.mark.gate
 def test_a_replica_loads_no_client():
     loaded = subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True, text=True).stdout.split()
     assert "txraft.parts.jobs.state" in loaded

@@ -22,6 +22,8 @@ from txraft.testing.simulation import Options, Simulation, run_options
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.background
+
 
 def test_the_ledger_holds_in_one_machine() -> None:
     ledger = Audited()
@@ -45,13 +47,13 @@ def ledger_after(seed: int, profile: str) -> Audited:
     return replica.machine
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_ledger_holds_while_servers_crash_and_has_something_to_judge() -> None:
     ledger = ledger_after(1, "lease-crashes")
     assert min(len(ledger.grants), ledger.finished, ledger.schedule.jobs.totals().finished) > 5
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("seed", "profile"), [*enumerate(sorted(PROFILES, key=lambda name: (name in ONLY_BY_NAME, name)))]
 )
@@ -72,7 +74,7 @@ class Plain(Machine):
         self.jobs.put(item)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 def test_invented_calls_break_no_check_and_change_nothing_when_they_fail(seed: int) -> None:
     run_options(Options.expand(seed, "calm", f"{__name__}:Plain"))
@@ -117,6 +119,7 @@ class Client:
         self._clock.callLater(pause_s, self._driver.call, method, tuple(arguments), {}, answered)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", seeds(1, 5))
 def test_clients_never_hold_a_lock_at_the_same_time_or_finish_the_same_job(seed: int) -> None:
     cluster = Cluster(seed, machine=lambda: TypedStateMachine(Plain))

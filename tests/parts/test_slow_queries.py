@@ -152,6 +152,7 @@ def test_further_queries_wait_for_a_child_and_too_many_are_refused(world, monkey
     assert answers == [[1], [1], [2]]
 
 
+@pytest.mark.gate
 def test_the_time_limit_ends_the_child_and_counts_the_wait(world):
     answers = [world.ask(Reports.slow, name) for name in range(3)]
     world.run(25)
@@ -217,6 +218,7 @@ def test_a_clients_slow_queries_delay_none_of_its_others(world, is_embedded):
     assert [decode_outcome(Reports.slow, outcomes[number]) for number in range(6)] == [1] * 6
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "methods", [[Reports.slow], [stale(Reports.slow)], [Reports.quick, Reports.slow, Reports.catching]]
 )
@@ -286,6 +288,7 @@ def test_a_test_in_memory_gets_the_answer_too():
 # -- watches
 
 
+@pytest.mark.gate
 def test_watches_of_a_slow_query_share_few_children_and_get_the_last_value(world):
     watches, began = [world.watch()], world.cluster.clock.seconds()
     for step in range(60):
@@ -363,6 +366,7 @@ def test_heartbeats_go_out_between_queries_that_come_at_once(world, way):
     assert sum(gaps) > 1.6 and max(gaps) < 0.06
 
 
+@pytest.mark.gate
 def test_read_many_sees_one_state_although_it_takes_many_turns(world):
     take_17_ms(world)
     outcomes, reads = [], world.node._reads

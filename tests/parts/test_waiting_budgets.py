@@ -127,6 +127,7 @@ def site() -> Site:
     return Site()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("workers", [2, 200])
 def test_idle_workers_add_nothing_to_the_cost_of_a_job_or_of_another_write(site: Site, workers: int) -> None:
     site.add_workers(workers)
@@ -137,6 +138,7 @@ def test_idle_workers_add_nothing_to_the_cost_of_a_job_or_of_another_write(site:
     assert site.cost(lambda: site.call(Shop.jobs.put, 1, queue="other")) == {"jobs.put": 1}
 
 
+@pytest.mark.gate
 def test_a_steady_flow_of_jobs_leaves_the_other_workers_asleep(site: Site) -> None:
     def flow() -> None:
         for number in range(400):
@@ -156,6 +158,7 @@ def test_a_burst_of_jobs_reaches_all_workers_at_once(site: Site) -> None:
     assert cost == {"jobs.put": 200, "jobs.turn": 200, "jobs.claim_next": 200}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "count", "jobs", "within_s"),
     [
@@ -182,6 +185,7 @@ def test_one_worker_answers_a_roll_call_and_a_delayed_job(site: Site) -> None:
     assert len(site.began) == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("listed", [0, 1])
 def test_each_watch_gets_the_last_answer_even_if_its_worker_is_not_listed(site: Site, listed: int) -> None:
     site.add_workers(listed, "dead")

@@ -27,6 +27,8 @@ from txraft.typed.calls.narrowing import MAX_EXAMINED_VALUES, MAX_EXTRA_BYTES, d
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.schemas import schema_of
 
+pytestmark = pytest.mark.gate
+
 LEASE = timedelta(seconds=30)
 
 SKIPPED_BY_BOTH = {

@@ -10,7 +10,7 @@ import pytest
 from tests.support.developer import Developer
 from tests.support.processes import RAFTCTL, is_gone, run, started, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.full, pytest.mark.cold]
 
 TALLY = """\
 import os, pathlib, sys, tempfile
@@ -97,7 +97,6 @@ def test_dev_serves_a_call_a_snapshot_and_a_lock_and_its_server_ends_with_it(tmp
     kill_and_see_all_end(dev.process)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("options", [[], ["--reload"]])
 def test_a_server_ends_with_dev_while_its_import_hangs(tmp_path, stack, options):
     dev = Developer(tmp_path, stack)

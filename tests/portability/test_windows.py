@@ -42,6 +42,7 @@ def on_windows(directory: pathlib.Path, *arguments: str | pathlib.Path) -> str:
     return done.stdout
 
 
+@pytest.mark.full
 def test_unit_tests_and_the_simulation_work_and_servers_ask_for_wsl(tmp_path):
     on_windows(tmp_path, PROGRAMS / "without_server.py")
 
@@ -53,11 +54,13 @@ def test_raftctl_is_silent_about_a_closed_pipe(tmp_path):
         assert attempt(tmp_path, *RAFTCTL, "--version", stdout=writing).stderr == ""
 
 
+@pytest.mark.gate
 def test_pytest_asks_for_wsl():
     done = attempt(ROOT, "-m", "pytest", "--collect-only", "-p", "no:cacheprovider", "tests/portability")
     assert done.returncode and done.stderr.endswith("run it in WSL, the Windows Subsystem for Linux\n"), done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.skipif(IS_REAL, reason="needs a server")
 def test_clients_and_raftctl_work_with_a_real_server(tmp_path):

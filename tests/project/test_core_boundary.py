@@ -18,6 +18,7 @@ CORE_WORDS = re.compile(rf"\b(Raft|txraft\.core|{'|'.join(CORE_NAMES)})\b")
 SPIES = {"testing/world/cluster.py": {"raft.bootstrap", "raft.tick"}}
 
 
+@pytest.mark.gate
 def test_nothing_outside_of_the_core_assigns_its_attributes():
     paths = [path for path in SOURCE.rglob("*.py") if SOURCE / "core" not in path.parents]
     found = {path.relative_to(SOURCE).as_posix(): writes_to_core(path.read_text()) for path in paths}

@@ -49,6 +49,7 @@ def addresses_in_the_source() -> dict[str, str]:
     return found
 
 
+@pytest.mark.gate
 def test_each_address_in_the_source_leads_to_a_page_and_its_section():
     found = addresses_in_the_source()
     assert {"migrations.md#the-copy", "lost-servers.md#two-histories", "deploy.md"} <= set(found)

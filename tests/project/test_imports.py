@@ -10,6 +10,7 @@ import re
 import sys
 from collections.abc import Iterator
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import txraft
@@ -220,6 +221,7 @@ def forbidden(tree: ast.AST) -> list[str]:
 
 
 class ImportTests(SynchronousTestCase):
+    @pytest.mark.gate
     def test_nothing_is_imported_upward_or_sideways(self) -> None:
         ours = [(name, tree) for name, tree, _ in modules() if is_within(name, "txraft")]
         wrong = {name: found for name, tree in ours if (found := wrong_imports(name, tree))}
@@ -235,6 +237,7 @@ class ImportTests(SynchronousTestCase):
         order = list(graphlib.TopologicalSorter(needs).static_order())
         self.assertGreater(order.index("txraft.node.node"), order.index("txraft.node.requests.forwarding"))
 
+    @pytest.mark.gate
     def test_the_packages_import_each_other_in_no_circle(self) -> None:
         """Imports inside functions count, too. `txraft` itself only gathers names: each counts for its own package."""
         needs: dict[str, set[str]] = {}
@@ -252,12 +255,15 @@ class ImportTests(SynchronousTestCase):
         packages = [path.parent.name for path in ROOT.glob("txraft/*/__init__.py")]
         self.assertEqual(sorted(packages), sorted(sum(LAYERS, ("_proto", "util"))))
 
+    @pytest.mark.gate
     def test_raft_imports_no_other_layer(self) -> None:
         self.assertEqual(imports_between(LAYERS[0], sum(LAYERS[1:], ())), [])
 
+    @pytest.mark.gate
     def test_no_other_layer_imports_the_tools_for_development(self) -> None:
         self.assertEqual(imports_between(sum(LAYERS[:-1], ()), LAYERS[-1]), [])
 
+    @pytest.mark.gate
     def test_ports_reach_the_server_only_through_the_frontend(self) -> None:
         self.assertEqual(imports_between(("api", "kv", "parts", "typed"), ("node", "deploy", "server")), [])
 
@@ -274,6 +280,7 @@ class ImportTests(SynchronousTestCase):
         self.assertEqual(found, commands | {"rollout.keys_of_one_host", "rollout.warn_of_keys"})
         self.assertEqual([name for name, _, text in modules() if re.search(r"inspector\.(_|server\b)", text)], [])
 
+    @pytest.mark.gate
     def test_only_raftctl_names_the_package_of_raftctl_dev(self) -> None:
         """Even a string counts, since it could be imported."""
         found = [
@@ -285,6 +292,7 @@ class ImportTests(SynchronousTestCase):
         ]
         self.assertEqual({*found}, {"txraft.admin.cli.raftctl"})
 
+    @pytest.mark.gate
     def test_a_module_that_this_test_does_not_know_is_refused(self) -> None:
         unknown = [
             name
@@ -303,24 +311,29 @@ class ImportTests(SynchronousTestCase):
                 ]
                 self.assertEqual(foreign, [], name)
 
+    @pytest.mark.gate
     def test_framing_needs_a_checksum_and_nothing_else(self) -> None:
         for name, tree, _ in modules():
             if name == "txraft.formats.framing":
                 foreign = {module.split(".")[0] for module in imported(tree)} - sys.stdlib_module_names
                 self.assertEqual(foreign, {"google_crc32c"})
 
+    @pytest.mark.gate
     def test_only_the_codec_imports_the_generated_module(self) -> None:
         importers = [name for name, tree, _ in modules() if any("raft_pb2" in module for module in imported(tree))]
         self.assertEqual(importers, ["txraft.formats.codec"])
 
+    @pytest.mark.gate
     def test_no_module_imports_the_reactor_as_it_is_imported(self) -> None:
         found = {name: lines for name, tree, _ in modules() if (lines := top_level_reactor_imports(tree))}
         self.assertEqual(found, {})
 
+    @pytest.mark.gate
     def test_nothing_turns_bytes_into_code(self) -> None:
         """T09"""
         self.assertEqual({name: found for name, tree, _ in modules() if (found := forbidden(tree))}, {})
 
+    @pytest.mark.gate
     def test_no_test_file_imports_another(self) -> None:
         """What tests share belongs in tests/support."""
         found = [
@@ -335,6 +348,7 @@ class ImportTests(SynchronousTestCase):
         self.assertEqual([*ROOT.glob("twisted/__init__.py"), *ROOT.glob("twisted/plugins/__init__.py")], [])
 
 
+@pytest.mark.gate
 class SizeTests(SynchronousTestCase):
     def test_no_function_is_too_long_to_read(self) -> None:
         long = {

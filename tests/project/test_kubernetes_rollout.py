@@ -77,6 +77,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("fault", FAULTS)
 def test_no_other_pod_is_deleted_while_one_is_out(pods, fault, capsys):
     FAULTS[fault](pods, "txraft-0")
@@ -86,6 +87,7 @@ def test_no_other_pod_is_deleted_while_one_is_out(pods, fault, capsys):
     assert "Waiting for txraft-0" in capsys.readouterr().out
 
 
+@pytest.mark.gate
 def test_a_pod_that_is_ready_only_for_moments_stops_the_rollout(pods):
     period_s = pods.stateful_set["spec"]["minReadySeconds"]
     pods.is_ready = lambda name: name not in pods.deleted or pods.now_s % period_s > 0
@@ -148,6 +150,7 @@ def test_the_rollout_stops_when_a_pod_has_come_back_empty(pods, count):
     assert pods.deleted == ALL[:count]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("stdout", ["", json.dumps({"error": {"message": "refused"}}, indent=2)], ids=["none", "json"])
 def test_a_starting_pod_gets_one_line_of_progress(pods, stdout, capsys):
     starting, execute = CompletedProcess([], 1, stdout, "refused\ncommand terminated\n"), pods.execute

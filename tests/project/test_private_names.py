@@ -145,6 +145,7 @@ def test_a_private_name_still_exists(name):
     assert not parameter or parameter in inspect.signature(found).parameters
 
 
+@pytest.mark.gate
 def test_the_source_uses_exactly_the_listed_names():
     paths = [*ROOT.glob("txraft/**/*.py"), *ROOT.glob("twisted/plugins/*.py")]
     sources = {module_name(each): each.read_text("utf-8") for each in paths if "_proto" not in each.parts}

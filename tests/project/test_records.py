@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 import txraft
 
 ROOT = Path(txraft.__file__).parent
@@ -14,6 +16,7 @@ ASKS = re.compile(
 ALSO_ASKS = re.compile(r"\b(attrs|structs)\.(has|fields|fields_dict)\(")
 
 
+@pytest.mark.gate
 def test_only_the_modules_about_records_know_what_a_record_is():
     sources = {path.relative_to(ROOT).as_posix(): path.read_text() for path in ROOT.rglob("*.py")}
     asking = {

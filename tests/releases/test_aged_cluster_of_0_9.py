@@ -81,7 +81,7 @@ def balances_before_mistake(bank, server, account):
     return txraft.load_backup(bank, server.directory / account).balances
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_nothing_is_lost_and_the_replay_gets_short(tmp_path, tmp_path_factory, stack):
     servers = start_old_cluster(tmp_path, stack, check_out("0.9", tmp_path_factory.mktemp("old")))
     stack.callback(lambda: print(*(server.output for server in servers), sep="\n"))

@@ -11,7 +11,7 @@ from tests.support.processes import DEADLINE_S, started, wait_until
 from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import Cluster, Release
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 FIRST = """\
 from enum import Enum

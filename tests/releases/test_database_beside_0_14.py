@@ -9,8 +9,6 @@ from tests.support.deployed import Deployed, stop
 from tests.support.processes import free_ports, run, started, wait_until
 from tests.support.releases import check_out, post_with_key, server_command
 
-pytestmark = pytest.mark.long
-
 OLD = """
 from typing import NamedTuple
 
@@ -60,6 +58,7 @@ with txraft.client.connect(bank.Site, sys.argv[1]) as site:
 """
 
 
+@pytest.mark.full
 def test_callers_get_the_kind_immediately_and_commands_with_a_migration(tmp_path):
     (old := tmp_path / "0.14").mkdir()
     check_out("0.14", old)

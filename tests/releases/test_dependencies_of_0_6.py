@@ -48,8 +48,7 @@ def test_an_archive_fits_an_entry_by_the_hashes_of_that_entrys_release():
     assert not archive.has(replace(ACTIVE, dependencies={}, stated_level=7))
 
 
-@pytest.mark.soak
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("upgrade", [Cluster.full_restart, Cluster.crash])
 def test_the_upgrade_is_no_deployment_and_then_the_late_file_counts(tmp_path, tmp_path_factory, upgrade):

@@ -90,8 +90,8 @@ def test_other_typos_are_still_refused(tmp_path, text, variables):
         parse(tmp_path, f"servers=127.0.0.1\n{text}", **variables)
 
 
+@pytest.mark.full
 @pytest.mark.process
-@pytest.mark.long
 def test_a_real_server_starts_with_both_variables_and_warns(tmp_path, stack):
     rpc_port, admin_port, port = free_ports(3)
     settings = ["servers=127.0.0.1", f"rpc_port={rpc_port}", f"http_server_port={admin_port}", f"kv_port={port}"]

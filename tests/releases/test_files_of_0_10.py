@@ -38,7 +38,7 @@ def test_the_timed_snapshot_is_recognized_and_does_not_count_towards_snapshot_ke
     assert kept == [(TIMED_INDEX, Extra(previous_index=REGULAR_INDEX, log_bytes=94721)), (REGULAR_INDEX, None)]
 
 
-@pytest.mark.long
+@pytest.mark.gate
 @pytest.mark.parametrize("start", [TIMED_INDEX, REGULAR_INDEX], ids=["timed", "moved away"])
 def test_a_server_has_each_order_and_can_go_back_before_the_timed_snapshot(tmp_path, stack, start):
     unpack(ARCHIVE, tmp_path, start)

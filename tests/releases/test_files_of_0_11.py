@@ -20,6 +20,8 @@ from tests.support.processes import DEADLINE_S
 from tests.support.summed import check, documented_digests
 from txraft.client import connect
 
+pytestmark = pytest.mark.gate
+
 ARCHIVE = pathlib.Path(__file__).parent / "data" / "0.11" / "ledger_sums.tar.xz"
 SERVER_ID = "127.0.0.1:15001"
 SNAPSHOT_INDEX = 37
@@ -51,7 +53,6 @@ def test_a_replay_gives_the_rows_and_the_running_sums_without_a_scan(tmp_path, s
     assert sums == documented_digests(store)
 
 
-@pytest.mark.long
 @pytest.mark.process
 def test_a_server_has_each_row_and_verifies_its_replay(tmp_path, stack):
     unpack(ARCHIVE, tmp_path)

@@ -45,6 +45,8 @@ from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.stored_values import record_for, recorded_in, require_no_late_migration
 
+pytestmark = pytest.mark.gate
+
 ARCHIVE = pathlib.Path(__file__).parent / "data" / "0.14" / "raffle.tar.xz"
 SERVER_ID = "127.0.0.1:27001"
 SECRET_INDEX, TIME_INDEX, SNAPSHOT_INDEX, UNMARKED_INDEX = 4, 21, 32, 34
@@ -215,7 +217,6 @@ def test_a_changed_schedule_keeps_its_missed_slot_and_waits_for_its_last_job(tmp
     assert schedules == [("yearly", "2028-01-08 19:46:12", True, 0), ("often", "2027-01-08 19:46:40", False, 1)]
 
 
-@pytest.mark.long
 @pytest.mark.process
 def test_a_server_has_each_value_and_verifies_its_replay(tmp_path, stack, load):
     unpack(ARCHIVE, tmp_path)

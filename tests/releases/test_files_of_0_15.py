@@ -179,7 +179,7 @@ def test_an_announcement_changes_nothing(tmp_path, load):
 # -- real servers
 
 
-@pytest.mark.long
+@pytest.mark.gate
 @pytest.mark.process
 @pytest.mark.parametrize("name", FACTS)
 def test_a_server_has_each_value_and_verifies_its_replay(tmp_path, stack, load, name):
@@ -190,7 +190,7 @@ def test_a_server_has_each_value_and_verifies_its_replay(tmp_path, stack, load, 
     assert_verified(tmp_path, NEWEST[name], ends_with_digest=name == "hall")
 
 
-@pytest.mark.long
+@pytest.mark.gate
 @pytest.mark.process
 def test_a_server_with_the_plugin_has_each_sale_and_verifies_its_replay(tmp_path, stack):
     unpack(DATA / "booth.tar.xz", tmp_path)

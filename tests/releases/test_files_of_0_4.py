@@ -40,6 +40,8 @@ from txraft.storage.clean_stop import take_served
 from txraft.storage.files import FileSystem, Syncs
 from txraft.typed.calls import wire
 
+pytestmark = pytest.mark.gate
+
 DATA = pathlib.Path(__file__).parent / "data" / "0.4"
 FACTS = {path.stem: json.loads(path.read_text()) for path in DATA.glob("*.json")}
 MACHINES = {
@@ -167,7 +169,7 @@ def test_a_backup_is_exported_and_restored(tmp_path, stack):
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("name", "start"),
-    [("migrated", 15), ("deployed", 24), pytest.param("restored", 131, marks=pytest.mark.soak)],
+    [("migrated", 15), ("deployed", 24), pytest.param("restored", 131, marks=pytest.mark.full)],
 )
 def test_a_server_replays_the_log_and_serves_the_same_state(tmp_path, stack, name, start):
     unpack(DATA / f"{name}.tar.xz", tmp_path, start)

@@ -32,6 +32,8 @@ from tests.support.releases import post_with_key
 from txraft.client import connect
 from txraft.errors import UpgradePending
 
+pytestmark = pytest.mark.gate
+
 DATA = pathlib.Path(__file__).parent / "data" / "0.5"
 MODULES = {"yard": "yard", "extended": "yard_2", "migrated": "yard_3"}
 FACTS = {name: json.loads((DATA / f"{name}.json").read_text()) for name in MODULES}
@@ -79,7 +81,6 @@ def serve(directory, stack, machine, twistd=TWISTD):
     return f"127.0.0.1:{ports['client_port']}", ports["api_port"]
 
 
-@pytest.mark.long
 def test_a_server_has_the_rows_the_jobs_and_the_keys_and_then_follows_the_new_rules(tmp_path, stack):
     unpack(DATA / "yard.tar.xz", tmp_path)
     address, api_port = serve(tmp_path, stack, "yard:Yard", TWISTD_IN_1970)
@@ -95,7 +96,6 @@ def test_a_server_has_the_rows_the_jobs_and_the_keys_and_then_follows_the_new_ru
     assert machine.attempt(sql, converts=True) == "[Converted(data=b'', number=None)]"
 
 
-@pytest.mark.long
 def test_a_server_still_refuses_the_old_numbers_of_an_enum(tmp_path, stack):
     unpack(DATA / "migrated.tar.xz", tmp_path)
     address, _ = serve(tmp_path, stack, "yard_3:Yard")
@@ -116,7 +116,6 @@ class Till(txraft.Machine):
     def contents(self) -> list[int]: ...
 
 
-@pytest.mark.long
 def test_the_kept_source_replays_the_log_for_changed_code(tmp_path, stack):
     unpack(DATA / "kept.tar.xz", tmp_path)
     for name, text in {"prices": "PRICE = 500", "fees": "FEE = 70", "discounts": "DISCOUNT = 2"}.items():

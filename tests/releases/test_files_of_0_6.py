@@ -72,7 +72,7 @@ SALES = [count * price for count, price in enumerate([300] * 3 + [400] * 2 + [50
 SERVER_ID = "127.0.0.1:9341"
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_a_vendored_version_replays_with_its_own_data_file_and_is_migrated(tmp_path, stack):
     unpack(DATA / "copied.tar.xz", tmp_path)
     kiosk = serve_kiosk(tmp_path, stack, SERVER_ID)
@@ -80,7 +80,7 @@ def test_a_vendored_version_replays_with_its_own_data_file_and_is_migrated(tmp_p
     assert kiosk.contents() == SALES[:3]
 
 
-@pytest.mark.long
+@pytest.mark.gate
 @pytest.mark.parametrize("lost", ["snapshots", "segments"])
 def test_the_history_is_replayed_and_purged_and_scripts_meet_only_snapshots(tmp_path, stack, lost):
     unpack(DATA / "history.tar.xz", tmp_path)

@@ -96,7 +96,7 @@ def test_the_entries_of_a_real_deployment_tell_the_old_code_from_the_new(kind):
 # -- real processes
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_a_vendored_version_migrates_a_backup_and_serves_without_the_earlier_one(tmp_path, stack):
     unpack(DATA / "copied.tar.xz", tmp_path)
     assert contents_of(tmp_path, "first.backup") == SALES[:2]
@@ -109,7 +109,7 @@ def test_a_vendored_version_migrates_a_backup_and_serves_without_the_earlier_one
     assert kiosk.contents() == SALES[:4]
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_the_source_archive_and_the_hidden_history_are_replayed(tmp_path, stack):
     unpack(DATA / "history.tar.xz", tmp_path)
     # Without the first segment, the replay needs a snapshot in `.history`.
@@ -120,7 +120,7 @@ def test_the_source_archive_and_the_hidden_history_are_replayed(tmp_path, stack)
     assert contents_of(tmp_path, "good") == SALES[:5]
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_a_plugin_without_digests_is_replayed_with_its_archived_code(tmp_path, stack):
     unpack(DATA / "plugin.tar.xz", tmp_path)
     port = serve(tmp_path, stack, SERVER_ID, "till:plugin", "till_port")

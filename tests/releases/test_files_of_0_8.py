@@ -146,7 +146,7 @@ def serve_stall(directory, stack, price):
     return serve(directory, stack, SERVER_ID, "stall:plugin", "stall_port", stall_price=price, read_lease="100ms")
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_an_unchanged_key_is_still_the_active_code(tmp_path, stack):
     if sys.version_info[:2] != (3, 11):
         pytest.skip("the version of Python counts as code")
@@ -156,14 +156,14 @@ def test_an_unchanged_key_is_still_the_active_code(tmp_path, stack):
     assert "from the active code" not in (tmp_path / "output").read_text()
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_the_log_is_replayed_with_the_value_that_a_key_had(tmp_path, stack):
     port = serve_stall(tmp_path, stack, 100)
     wait_until(lambda: activations(tmp_path) == 2, "the switch")
     assert int(ask(port, "5")) == SOLD + 5 * 100
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_a_backup_with_a_lease_and_a_suspicion_makes_a_new_cluster(market, tmp_path, stack):
     # The source check refuses the plugin's deliberate bug, and a comment doesn't change the active code.
     (tmp_path / "market.py").write_text((DATA / "market.py").read_text().replace('"0"))', '"0"))  # deterministic'))

@@ -19,7 +19,7 @@ from txraft.formats import codec
 from txraft.formats.framing import Splitter
 from txraft.typed.calls import wire
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 
 def first_message(connection, reader):

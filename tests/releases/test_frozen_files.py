@@ -35,7 +35,7 @@ from txraft.storage.snapshots import extras_in
 from txraft.typed.calls import wire
 from txraft.typed.calls.methods import encode_call
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 DATA = pathlib.Path(__file__).parent / "data"
 DAY_S = 86400

@@ -25,7 +25,7 @@ from tests.support.rollouts import LOGGED_ALARM
 from txraft.core.levels import Level
 
 pytestmark = [
-    pytest.mark.long,
+    pytest.mark.gate,
     pytest.mark.parametrize("kind", bakery.MACHINES),
     pytest.mark.parametrize("release", since("0.7")),
 ]

@@ -20,6 +20,8 @@ from txraft.sessions.active_code import Activate
 from txraft.user_code.dependencies import source_of, with_keys
 from txraft.user_code.fingerprint import code_of
 
+pytestmark = pytest.mark.full
+
 LIKE_3_15 = """
 import ast as _ast
 for _kind in (_ast.Import, _ast.ImportFrom):
@@ -119,8 +121,6 @@ def with_price_5(release):
     return release.changed({"app/shop/machine.py": source.replace("price = PRICE", "price = 5")})
 
 
-@pytest.mark.long
-@pytest.mark.soak
 @pytest.mark.parametrize(("kind", "release"), [(Cluster, TYPED), (PluginCluster, PLUGIN)])
 def test_the_upgrade_is_no_deployment_and_the_new_archives_replay_the_log(old_cluster, kind, release):
     cluster = old_cluster(kind, release, 3)
@@ -135,8 +135,6 @@ def test_the_upgrade_is_no_deployment_and_the_new_archives_replay_the_log(old_cl
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 
 
-@pytest.mark.long
-@pytest.mark.soak
 @pytest.mark.parametrize(("kind", "release"), [(Cluster, TYPED), (PluginCluster, PLUGIN)])
 def test_an_old_archive_replays_the_log(old_cluster, kind, release):
     cluster = old_cluster(kind, release, 1)
@@ -144,8 +142,6 @@ def test_an_old_archive_replays_the_log(old_cluster, kind, release):
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 
 
-@pytest.mark.long
-@pytest.mark.soak
 @pytest.mark.parametrize("is_upgraded", [False, True])
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_a_copy_of_the_active_code_migrates_without_a_deployment_of_its_own(old_cluster, is_upgraded, is_edited):

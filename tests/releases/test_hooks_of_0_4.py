@@ -7,7 +7,7 @@ from tests.support.releases import check_out, server_command
 from txraft import Machine, command
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.soak]
+pytestmark = pytest.mark.process
 
 PROGRAM = """
 import apsw
@@ -32,6 +32,7 @@ class Sums(Machine):
     def add(self, n: int) -> int: ...
 
 
+@pytest.mark.full
 def test_a_server_refuses_to_replay_without_the_hook_and_its_advice_works(tmp_path, tmp_path_factory, stack):
     old, ports = check_out("0.4", tmp_path_factory.mktemp("release")), free_ports(3)
     settings = "servers=127.0.0.1\nstate_machine=sums:Sums\nclient_port={}\nrpc_port={}\nhttp_server_port={}\n"

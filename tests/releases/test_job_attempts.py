@@ -16,7 +16,7 @@ from txraft.client import connect
 from txraft.parts import Coordinator
 from txraft.typed.state_machine import TypedStateMachine
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +81,7 @@ pickle.dump(log, open("log", "wb"))
 """
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 6))])
+@pytest.mark.parametrize("seed", [1, *range(2, 6)])
 def test_a_random_log_of_0_4_gives_the_same_outcomes_and_snapshots(releases, tmp_path, monkeypatch, seed):
     (tmp_path / f"recorded_{seed}.py").write_text(MACHINE)
     program = f"from recorded_{seed} import *" + RECORDER
@@ -178,7 +178,6 @@ def test_a_job_that_kills_workers_of_either_release_runs_as_often_as_its_attempt
     assert site.runs_of_a_deadly_job(attempts) == attempts
 
 
-@pytest.mark.soak
 def test_the_rules_start_with_the_upgrade_from_0_4_also_for_workers_that_its_log_has_as_idle(site):
     def state_after_put():
         """Put a job for the paused worker of 0.4, and return its state. Then let the worker do it."""

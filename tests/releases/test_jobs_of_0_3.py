@@ -14,7 +14,7 @@ from txraft.client import connect
 from txraft.parts import Coordinator, Jobs
 from txraft.typed.state_machine import TypedStateMachine
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,6 @@ class Old(Machine):
     own: Own
 
 
-@pytest.mark.soak
 def test_a_random_log_of_0_3_gives_the_same_outcomes_and_snapshots(release, tmp_path):
     done = run(["env", f"PYTHONPATH={release}", sys.executable, "-c", RECORDER], tmp_path)
     assert done.returncode == 0, done.stderr

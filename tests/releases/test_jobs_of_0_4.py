@@ -12,7 +12,7 @@ from tests.support.processes import run
 from tests.support.releases import check_out
 from txraft.typed.state_machine import TypedStateMachine
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 MACHINES = """
 from txraft import Machine, command
@@ -75,6 +75,7 @@ pickle.dump(log, open("log", "wb"))
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["Plain", "Stored"])
 def test_a_random_log_of_0_4_gives_the_same_outcomes_timers_and_digests(tmp_path, monkeypatch, name):
     release = check_out("0.4", tmp_path)

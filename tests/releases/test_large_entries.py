@@ -9,9 +9,10 @@ from tests.support.processes import DEADLINE_S
 from tests.support.real_servers import leader_of, start_all, three_servers
 
 # On a busy host, a pause can cause an election with these timeouts. A Redis client then gets an unknown outcome.
-pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.alone]
+pytestmark = [pytest.mark.process, pytest.mark.alone]
 
 
+@pytest.mark.full
 def test_three_servers_with_default_timeouts_apply_them_once_whichever_server_is_asked(tmp_path, stack):
     servers = three_servers(tmp_path)
     start_all(servers, stack)

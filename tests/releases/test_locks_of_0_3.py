@@ -13,7 +13,7 @@ from txraft import Machine
 from txraft.parts import Locks, Schedule
 from txraft.typed.state_machine import TypedStateMachine
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 RECORDER = """
 import pickle, random
@@ -71,6 +71,7 @@ class Old(Machine):
     own_schedule: OwnSchedule
 
 
+@pytest.mark.full
 def test_a_random_log_of_0_3_gives_the_same_outcomes_and_snapshots(tmp_path):
     (tmp_path / "release").mkdir()
     release = check_out("0.3", tmp_path / "release")

@@ -6,7 +6,7 @@ from tests.support.deployed import OLD, Deployed, balance, client_of, deploy
 from tests.support.processes import started
 from tests.support.releases import check_out, server_command
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 LINES = """logging.getLogger("bank").info("deposit", extra={"name": 1} if amount == 1 else {})
         library.note(amount == 2)"""
@@ -44,8 +44,9 @@ def deposit(server, amount=1):
     return amount
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("edit", ["", "LIMIT = 5\n"], ids=["same code", "replay in a child"])
-@pytest.mark.parametrize(("release", "total"), [pytest.param("0.5", 15, marks=pytest.mark.soak), ("0.6", 10)])
+@pytest.mark.parametrize(("release", "total"), [("0.5", 15), ("0.6", 10)])
 def test_entries_keep_their_outcomes_after_a_crash_and_an_upgrade(tmp_path, stack, release, total, edit):
     [server] = deploy_old(release, tmp_path, stack)
     assert sum(deposit(server, amount=each) for each in (1, 2, 1, 10, 1)) == total

@@ -10,7 +10,7 @@ from tests.support.processes import DEADLINE_S, run
 from tests.support.releases import PREVIOUS
 from txraft.client import connect
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = pytest.mark.process
 
 SHOP = """
 from decimal import Decimal
@@ -38,6 +38,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.full
 def test_a_client_of_the_previous_release_ignores_the_mark(tmp_path, tmp_path_factory, stack):
     previous = checked_out(PREVIOUS, tmp_path_factory)
     servers = Servers(tmp_path, stack, previous, "state_machine=shop:Shop", port_key="client_port")

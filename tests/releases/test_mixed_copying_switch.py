@@ -6,9 +6,10 @@ from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import KEPT
 from tests.support.slow_switches import SlowSwitch
 
-pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("earlier", [{0, 1}, {0}, {2}], ids=["both_standbys", "one_standby", "last_server"])
 def test_the_switch_keeps_each_order_and_needs_no_replay(tmp_path, tmp_path_factory, stack, earlier):
     checkout = check_out(PREVIOUS, tmp_path_factory.mktemp("old"))

@@ -22,7 +22,7 @@ def work_until(cluster, condition, what):
     wait_until(lambda: cluster.order(3) and condition(), what)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_each_release_works_beside_the_other_and_with_its_files(tmp_path, tmp_path_factory, stack):
     new = Release({"app/shop.py": SLOW}, environment={"TXRAFT_MAX_REPLAY_TIME": "300ms"})
     old = attrs.evolve(new, environment={"PYTHONPATH": str(check_out(PREVIOUS, tmp_path_factory.mktemp("old")))})

@@ -29,8 +29,7 @@ def timed_comparison(cluster, host):
     return found
 
 
-@pytest.mark.soak
-@pytest.mark.long
+@pytest.mark.full
 def test_each_release_leads_a_timed_check_that_finds_no_difference(tmp_path, tmp_path_factory, stack):
     new = Release({"app/shop.py": plugin_shop(top=QUICK_CHECKS)})
     old = attrs.evolve(new, environment={"PYTHONPATH": str(check_out(PREVIOUS, tmp_path_factory.mktemp("old")))})

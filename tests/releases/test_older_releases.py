@@ -26,7 +26,7 @@ from txraft.client import connect
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import verify
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 TIMEOUTS = "min_election_timeout=500", "max_election_timeout=1000"
 
@@ -303,7 +303,7 @@ def upgrade_all(servers, stop, write, check):
 def each_release(first):
     """Run a test for each release from `first` on. The gate has only the newest refused release."""
     names = [*RELEASES][[*RELEASES].index(first) :]
-    cases = [pytest.param(name, marks=() if name == REFUSED else pytest.mark.soak) for name in names]
+    cases = [pytest.param(name, marks=() if name == REFUSED else pytest.mark.full) for name in names]
     return pytest.mark.parametrize("release", cases, indirect=True)
 
 

@@ -14,7 +14,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, run, wait
 from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import KEPT, SCHEMA, Release, UpgradingCluster, shop
 
-pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.full, pytest.mark.cold]
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 WITH_COLUMN = SCHEMA.replace("price TEXT", "price TEXT, note TEXT")

@@ -14,8 +14,7 @@ def release(*arguments, **options):
     return Release({"app/shop.py": plugin_shop(*arguments, is_ordered=False, **options)})
 
 
-@pytest.mark.soak
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 def test_it_stays_as_it_is_until_the_plugin_asks_for_protection(tmp_path, tmp_path_factory):
     old = attrs.evolve(release(), environment={"PYTHONPATH": str(check_out("0.6", tmp_path_factory.mktemp("old")))})

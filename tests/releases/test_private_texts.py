@@ -13,7 +13,7 @@ from tests.support.real_servers import three_servers
 from tests.support.releases import PREVIOUS, check_out, server_command
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.soak]
+pytestmark = pytest.mark.process
 
 OLD = pathlib.Path(bank_v1.__file__).read_text()
 NEW = pathlib.Path(bank.__file__).read_text().replace("from tests.support.migrating import", "import")
@@ -50,6 +50,7 @@ def get(port, path, token):
     return ""
 
 
+@pytest.mark.full
 def test_an_exception_stays_hidden_during_a_rolling_upgrade(tmp_path, tmp_path_factory):
     release = check_out(PREVIOUS, tmp_path_factory.mktemp("release"))
     for directory in (release, tmp_path):

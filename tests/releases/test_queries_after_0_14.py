@@ -10,7 +10,7 @@ from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Release, UpgradingCluster, shop
 from tests.support.stored_statuses import require_refusal
 
-pytestmark = [pytest.mark.long, pytest.mark.cold]
+pytestmark = pytest.mark.cold
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000", "state_machine=shop:Shop"]
 QUERIES = """
@@ -50,6 +50,7 @@ WATCHERS = {
 REFUSAL = "UpgradePending: the cluster uses version 2 of Shop, which doesn't have this Shop.span"
 
 
+@pytest.mark.full
 def test_a_query_changes_only_after_the_upgrade_and_each_old_watch_ends(tmp_path, stack):
     (earlier := tmp_path / "earlier").mkdir()
     cluster = UpgradingCluster(tmp_path, stack, OLD, 3, SETTINGS, check_out("0.14", earlier))

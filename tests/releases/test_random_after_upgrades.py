@@ -9,7 +9,7 @@ from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Cluster, Host, Release, UpgradingCluster, shop
 
-pytestmark = [pytest.mark.long, pytest.mark.cold]
+pytestmark = [pytest.mark.full, pytest.mark.cold]
 
 RELEASE = Release({"app/shop.py": shop("price = self.random.getrandbits(64)")})
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]

@@ -7,7 +7,7 @@ from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Release, UpgradingCluster, shop
 from tests.support.stored_statuses import require_refusal
 
-pytestmark = [pytest.mark.long, pytest.mark.cold]
+pytestmark = pytest.mark.cold
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000", "state_machine=shop:Shop"]
 
@@ -20,6 +20,7 @@ def release(fee=5, members="OPEN PAID"):
     return Release({"app/shop.py": source, "app/bills.py": status(members), "app/users.py": status("NEW BANNED")})
 
 
+@pytest.mark.full
 def test_a_mixed_cluster_keeps_the_record_and_can_go_back(tmp_path, stack):
     (old := tmp_path / "earlier").mkdir()
     cluster = UpgradingCluster(tmp_path, stack, release(), 3, SETTINGS, check_out("0.14", old))

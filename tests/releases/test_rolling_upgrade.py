@@ -30,7 +30,7 @@ from tests.support.releases import PREVIOUS, post_with_key
 from tests.support.rollouts import LOGGED_ALARM
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
 WORKS = pathlib.Path(__file__).parent / "data" / "0.4" / "works.py"
@@ -85,6 +85,7 @@ def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stac
     assert_all_is_there(servers.all, writer.stop())
 
 
+@pytest.mark.full
 def test_each_call_of_a_typed_machine_with_parts_is_applied_once(tmp_path, stack, release, monkeypatch):
     monkeypatch.syspath_prepend(DEPOT.parent)
     servers = Servers(tmp_path, stack, release, "state_machine=depot:Depot", port_key="client_port")
@@ -213,6 +214,7 @@ class Bakeries(Servers):
         assert [LOGGED_ALARM.findall(output_of(each)) for each in self.all] == [[]] * 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", bakery.MACHINES)
 def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment_keeps_the_past(
     tmp_path, stack, release, kind
@@ -229,6 +231,7 @@ def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment
     servers.assert_past_is_kept(caller, [110, 235])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", bakery.MACHINES)
 def test_a_deployment_in_a_mixed_cluster_keeps_the_past(tmp_path, stack, release, kind):
     """Each release runs the old code once, while a standby of the other release passes calls to it."""
@@ -262,7 +265,7 @@ def places(calls):
     return [call["place"] for call in calls if call["outcome"] == "done"]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.cold
 def test_a_busy_cluster_behind_haproxy_serves_all_clients_in_an_upgrade_and_with_a_frozen_leader(
     tmp_path, stack, release
@@ -358,6 +361,7 @@ def test_a_version_and_a_migration_begin_in_a_mixed_cluster(tmp_path, stack, rel
     assert [LOGGED_ALARM.findall(output_of(each)) for each in servers.all] == [[]] * 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_raftctl_old", [True, False], ids=["old raftctl", "old servers"])
 def test_raftctl_operates_a_cluster_of_the_other_release(tmp_path, stack, release, is_raftctl_old):
     servers = Servers(tmp_path, stack, release, "state_machine=coordinator", port_key="client_port")

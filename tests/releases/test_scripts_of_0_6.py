@@ -8,7 +8,7 @@ import pytest
 from tests.support.processes import ROOT, run
 from tests.support.releases import PREVIOUS, check_out
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 PROGRAM = """
 import json, pathlib, sys

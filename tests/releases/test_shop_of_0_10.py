@@ -12,7 +12,7 @@ from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, SCHEMA, Cluster, Host, Release, shop
 from tests.support.slow_switches import SITECUSTOMIZE
 
-pytestmark = [pytest.mark.soak, pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 
@@ -81,6 +81,7 @@ def book_before(host, index):
     return restored.book()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_database", [True, False], ids=["database", "attributes"])
 def test_no_order_is_lost_and_each_backup_is_exact(tmp_path, tmp_path_factory, stack, has_database):
     cheap, dear = release_with(3, has_database), release_with(4, has_database)

@@ -9,7 +9,7 @@ from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Cluster, UpgradingCluster
 from tests.support.stored_statuses import FIRST, INSERTED, MOVED, require_refusal, with_statuses
 
-pytestmark = [pytest.mark.long, pytest.mark.cold]
+pytestmark = [pytest.mark.full, pytest.mark.cold]
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 

@@ -19,7 +19,7 @@ from txraft.typed.calls.methods import encode_call
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 PROGRAM = ROOT / "tests" / "releases" / "subclasses.py"
 
@@ -109,8 +109,6 @@ def test_a_server_refuses_the_revision_of_a_later_release():
         apply(TypedStateMachine(Office), TypedStateMachine(Future).upgrade)
 
 
-@pytest.mark.long
-@pytest.mark.soak
 def test_a_cluster_is_upgraded_after_a_stop_of_all_servers(release, tmp_path):
     def start(number, command):
         return stack.enter_context(started(command, tmp_path / str(number)))

@@ -42,6 +42,7 @@ def broken(old_lines, lines):
     ]
 
 
+@pytest.mark.gate
 def test_everything_that_the_manual_teaches_is_still_there():
     lines = pathlib.Path(__file__).with_name("surface.txt").read_text().splitlines()
     assert {line.split()[0] for line in lines} == {"python", "base", "flag", "key", "route"}

@@ -12,6 +12,8 @@ from txraft.testing import Cluster, MachineBroken, StateDiverged, replay, simula
 from txraft.testing.shrinking import script
 from txraft.testing.simulation import Options, Simulation
 
+pytestmark = pytest.mark.gate
+
 LOGIN = f"{__name__}:Login"
 FOUND = r"Login.attempt changed the state and then raised an exception, at index \d+: ValueError: wrong password"
 
@@ -31,22 +33,26 @@ class OrderedLogin(Login):
         return list(set("abcdefghijklmnop"))
 
 
+@pytest.mark.full
 def test_a_command_that_counts_a_failure_and_raises_gets_one_warning():
     with pytest.warns(UserWarning, match=FOUND) as warned:
         assert simulate(LOGIN, seeds=2, first_seed=10).seeds == 2
     assert [warning.filename for warning in warned] == [__file__]
 
 
+@pytest.mark.full
 def test_strict_makes_it_a_failure():
     with pytest.raises(MachineBroken, match=FOUND):
         simulate(LOGIN, seeds=1, strict=True)
 
 
+@pytest.mark.full
 def test_it_hides_no_other_failure():
     with pytest.raises(StateDiverged):
         simulate(f"{__name__}:OrderedLogin", seeds=1, strict=True)
 
 
+@pytest.mark.full
 def test_raftctl_simulate_fails_as_in_0_3(capsys):
     assert main(["simulate", "--machine", LOGIN, "--seed", "0", "--jobs", "1"]) == 1
     assert "VIOLATED by seed 0: MachineBroken: Login.attempt changed the state" in capsys.readouterr().out

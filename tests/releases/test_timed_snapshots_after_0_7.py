@@ -11,8 +11,7 @@ from tests.support.rollouts import KEPT, Release
 from tests.support.snapshot_formats import await_timed_checks
 
 
-@pytest.mark.soak
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 def test_the_table_of_an_operators_check_opens_and_the_snapshots_begin(tmp_path, tmp_path_factory):
     new = Release({"app/shop.py": plugin_shop(is_ordered=False)})

@@ -18,7 +18,7 @@ from txraft.client import connect
 from txraft.errors import OutcomeUnknown, UpgradePending
 from txraft.parts import Coordinator, Holder
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 HOUR = timedelta(hours=1)
 
@@ -131,7 +131,6 @@ def test_tokens_rise_after_the_restore_of_a_backup_of_0_3_and_its_holder_learns_
     assert "the cluster has ended its lease" in (tmp_path / "output").read_text()
 
 
-@pytest.mark.soak
 def test_tokens_rise_after_each_restore_and_recovery_but_not_after_a_restart(tmp_path, stack, release):
     site = Site(tmp_path, stack, release)
     server = site.server("first")
@@ -165,7 +164,6 @@ def test_tokens_rise_after_each_restore_and_recovery_but_not_after_a_restart(tmp
     assert site.client.locks.renew("fourth", drawn[0]) is False
 
 
-@pytest.mark.soak
 def test_tokens_rise_after_the_recovery_of_a_server_of_0_3(tmp_path, stack, release):
     site = Site(tmp_path, stack, release)
     server, other = site.server("first"), site.server("other", free_ports(3))

@@ -18,7 +18,7 @@ from txraft.typed.calls.prefixes import SWITCH
 from txraft.typed.versions.migration_entries import _entries
 from txraft.typed.versions.schemas import upgrades as upgrades_codec
 
-pytestmark = [pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.full, pytest.mark.cold]
 
 CLASSES = """
 import enum, pickle, sys
@@ -129,7 +129,6 @@ class OfEarlierRelease(UpgradingCluster):
         wait_until(lambda: f"to='{name} " in output(), f"the worker gets {name}")
 
 
-@pytest.mark.long
 def test_after_the_upgrade_a_worker_skips_the_jobs_that_it_cannot_read(tmp_path, tmp_path_factory, stack):
     earlier, previous = (check_out(each, tmp_path_factory.mktemp("release")) for each in ("0.13", PREVIOUS))
     cluster = OfEarlierRelease(tmp_path, stack, earlier)
@@ -156,7 +155,6 @@ def test_after_the_upgrade_a_worker_skips_the_jobs_that_it_cannot_read(tmp_path,
     assert cluster.logged_alarms() == []
 
 
-@pytest.mark.long
 def test_workers_give_up_and_wait_for_a_new_queue_through_the_upgrade_from_the_previous_release(
     tmp_path, tmp_path_factory, stack
 ):

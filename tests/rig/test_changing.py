@@ -18,12 +18,14 @@ RUNS = 25
 """How many runs a test does. They take 3 s."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("block", seeds(1, 6))
 def test_changes_succeed_whatever_has_happened_before(block):
     for seed in range(block * RUNS, (block + 1) * RUNS):
         run_seed(seed)
 
 
+@pytest.mark.gate
 def test_a_seed_decides_the_whole_run():
     """Also the order in which a process iterates its sets must not matter."""
     command = [sys.executable, "-c", "from tests.rig.changing import run_seed; print(*run_seed(7).trace, sep='\\n')"]

@@ -152,6 +152,7 @@ def test_unwritten_entries_of_a_single_server_count():
     assert watched.rows_reached_by(lambda: watched.cluster.crash("s1")) - {"D02"} == {"R18"}
 
 
+@pytest.mark.gate
 def test_a_repeated_command_counts_also_at_a_new_leader():
     """C07, C14."""
     watched = Watched()
@@ -274,6 +275,7 @@ def test_a_transfer_that_never_ends_is_found(monkeypatch):
         core.role.reconfiguration.tick(core.role.progress)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_given_up", [True, False])
 def test_a_change_that_waits_too_long_for_a_new_server_is_found(monkeypatch, is_given_up):
     """M13"""
@@ -289,6 +291,7 @@ def test_a_change_that_waits_too_long_for_a_new_server_is_found(monkeypatch, is_
         assert "a membership change waited too long" in str(watched.leader.failure)
 
 
+@pytest.mark.gate
 def test_coverage_does_not_change_the_run(monkeypatch):
     digest = Simulation(Options.expand(2, "crashes")).run().digest
     monkeypatch.setattr(Coverage, "_started", lambda self, server: None)

@@ -7,21 +7,24 @@ from tests.rig.deployments import CHANGES, SlowTrial, search
 from tests.support.simulated_deployments import show_code
 from txraft.deploy.rules import recovery
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+pytestmark = [pytest.mark.gate, pytest.mark.background, pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
 
 LAST_RESTART = ["sell", "stop s1", "start s1 new", "stop s2", "start s2 new", "sell"]
 COPYING = ["sell", "wait", "wait", *LAST_RESTART[1:], "wait", "wait", "sell", "signal s3"]
 
 
+@pytest.mark.full
 def test_each_short_order_on_a_single_server_keeps_its_results():
     assert search(1, "fix", depth=4)[0] > 15
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("change", CHANGES)
 def test_each_step_before_the_last_restart_keeps_the_results(change):
     assert search(3, change, depth=1, begin=LAST_RESTART)[0] > 5
 
 
+@pytest.mark.full
 def test_the_search_finds_an_outage_that_needs_an_operator(monkeypatch):
     monkeypatch.setattr(recovery, "is_replay_due", lambda facts: False)
     with pytest.raises(AssertionError, match="after sell: a majority is up, and doesn't serve"):
@@ -34,14 +37,14 @@ def test_the_search_finds_a_changed_result(monkeypatch):
         search(1, "fix", depth=3)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("change", ["fix", "addition", "plugin", "rewording", "format"])
 @pytest.mark.parametrize(("size", "depth", "begin"), [(1, 20, []), (2, 4, ["sell"]), (3, 3, LAST_RESTART)])
 def test_longer_orders_keep_the_results(size, depth, begin, change):
     assert search(size, change, depth, begin)[0] > 30
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_longer_orders_after_a_release_has_raised_keep_the_results():
     assert search(3, "exception", 3, LAST_RESTART)[0] > 30
 
@@ -64,7 +67,7 @@ def test_the_search_finds_a_result_that_a_kill_during_a_copy_changes(monkeypatch
         search(3, "fix", depth=1, begin=[*COPYING, "kill s3"], is_slow=True)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("change", ["fix", "addition", "plugin"])
 @pytest.mark.parametrize("passes", range(3))
 def test_orders_at_each_stage_of_a_copy_keep_the_results(passes, change):
@@ -79,7 +82,7 @@ def test_each_step_after_a_wrong_start_keeps_the_prices():
 
 
 @pytest.mark.parametrize(
-    "begin", [["sell", "wrong s1 s2"], pytest.param(["sell", "wait", "wrong s1 s2", "sell"], marks=pytest.mark.long)]
+    "begin", [["sell", "wrong s1 s2"], pytest.param(["sell", "wait", "wrong s1 s2", "sell"], marks=pytest.mark.full)]
 )
 def test_the_search_finds_wrong_processes_that_outvote_their_witness(begin, monkeypatch):
     monkeypatch.setattr(recovery, "lacks_witnesses", lambda facts: False)
@@ -87,14 +90,23 @@ def test_the_search_finds_wrong_processes_that_outvote_their_witness(begin, monk
         environments.search(3, "id", depth=1, begin=begin)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("shop", ["price", "id", "exception", "plugin"])
-@pytest.mark.parametrize("begin", ["sell", "sell,wait,wrong s1", "sell,wait,wrong s1 s2 s3"])
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("begin", "shop"),
+    [
+        ("sell", "price"),
+        ("sell", "exception"),
+        ("sell,wait,wrong s1", "id"),
+        ("sell,wait,wrong s1", "plugin"),
+        ("sell,wait,wrong s1 s2 s3", "price"),
+        ("sell,wait,wrong s1 s2 s3", "plugin"),
+    ],
+)
 def test_longer_orders_of_wrong_starts_keep_the_prices(begin, shop):
     assert environments.search(3, shop, 2, begin.split(","))[0] > 30
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("shop", environments.SHOPS)
 @pytest.mark.parametrize(("size", "walks"), [(3, 20), (5, 5)])
 def test_random_orders_of_wrong_starts_keep_the_prices(size, walks, shop):

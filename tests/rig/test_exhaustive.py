@@ -36,6 +36,8 @@ from txraft.core.raft import Raft, RaftSettings
 from txraft.core.read_index import ReadQueue, _Round
 from txraft.core.role import Role
 
+pytestmark = pytest.mark.background
+
 NEVER_CHANGED = (type, Enum, Membership, RaftSettings)
 ROOT = pathlib.Path(__file__).parents[2]
 EVERYTHING = Bounds(terms=3, entries=3, crashes=2, reads=2, duplicates=2, rounds=3, messages=6, refusals=True)
@@ -57,7 +59,7 @@ def walk(space: Space, seed: int, length: int) -> Iterator[tuple[State, Any]]:
 
 
 class ValueTests(SynchronousTestCase):
-    @pytest.mark.long
+    @pytest.mark.full
     def test_servers_that_were_never_copied_are_in_the_state_that_the_search_has_for_them(self) -> None:
         """Repeat each random walk with objects that live for the whole walk, and compare the results."""
         kinds = set()
@@ -83,6 +85,7 @@ class ValueTests(SynchronousTestCase):
                 value = space.table[server][0]
                 self.assertEqual(freeze(thaw(value)), value)
 
+    @pytest.mark.gate
     def test_every_field_of_the_core_changes_the_value(self) -> None:
         """A change of any field of any object in a leader must change the value."""
         raft = self._leader()
@@ -97,6 +100,7 @@ class ValueTests(SynchronousTestCase):
         self.assertEqual(freeze(raft), value)
         self.assertGreater(count, 60)
 
+    @pytest.mark.gate
     def test_what_is_of_no_known_kind_is_refused(self) -> None:
         raft = self._leader()
         raft.anything = {"s1"}  # type: ignore[attr-defined]
@@ -138,7 +142,7 @@ def fields_below(value: object) -> Iterator[tuple[object, str]]:
                     todo.append(getattr(item, name))
 
 
-@pytest.mark.long
+@pytest.mark.full
 class SymmetryTests(SynchronousTestCase):
     def test_other_names_make_no_other_state(self) -> None:
         for seed in range(4):
@@ -202,7 +206,7 @@ class RuleTests(SynchronousTestCase):
         self.assertIn("Leader Completeness", str(error))
 
 
-@pytest.mark.long
+@pytest.mark.full
 class SearchTests(SynchronousTestCase):
     def search(self, **bounds: Any) -> Result:
         result = Search(Bounds(**bounds)).run()
@@ -259,7 +263,7 @@ class SearchTests(SynchronousTestCase):
         self.assertIn("No rule is broken.", output.getvalue())
 
 
-@pytest.mark.long
+@pytest.mark.full
 class MutantTests(SynchronousTestCase):
     """The search must find each of these bugs. All of them have caused data loss in real systems."""
 

@@ -1,4 +1,4 @@
-"""The fuzzer's judge notices what it should, and its seeds pass. `make soak` does the fuzzing."""
+"""The fuzzer's judge notices what it should, and its seeds pass. `make fuzz` does the fuzzing."""
 
 from __future__ import annotations
 

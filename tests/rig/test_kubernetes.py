@@ -19,7 +19,7 @@ from tests.support.containers import DEPLOY
 from tests.support.readme import PAGES
 
 PATIENCE_S = 600
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 CLIENT = """
 import redis, select, sys, uuid

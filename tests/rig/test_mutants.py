@@ -1,4 +1,4 @@
-"""The simulation must find known bugs. The gate plants a few of them, and `make soak` all of them."""
+"""The simulation must find known bugs. The gate plants a few of them, and `make bugs` all of them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import pytest
 
 from tests.rig import mutants
 from tests.rig.mutants import Mutant, kill, kill_all, line, main, read_mutants
+
+pytestmark = pytest.mark.gate
 
 TESTS = pathlib.Path(__file__).parents[1]
 CATALOGUE = TESTS / "pitfalls.md"
@@ -35,13 +37,14 @@ def planted() -> list[Mutant]:
     return read_mutants(TESTS / "mutants.toml")
 
 
+@pytest.mark.full
 def test_there_are_eighty_and_each_names_a_row_of_the_catalogue(planted):
     rows = {text.split("|")[1].strip() for text in CATALOGUE.read_text().splitlines() if text.startswith("| ")}
     assert len(planted) >= 80
     assert {mutant.row for mutant in planted} <= rows
 
 
-@pytest.mark.long
+@pytest.mark.background
 def test_a_bug_of_each_chapter_of_the_catalogue_is_found(planted):
     firsts = {mutant.row[0]: mutant for mutant in reversed(planted)}
     deaths = kill_all([*firsts.values()], SEEDS, jobs=2, quick=True)

@@ -1,4 +1,4 @@
-"""Fixed seeds of the drawn projects. `make soak` runs fresh ones."""
+"""Fixed seeds of the drawn projects. `python -m tests.rig.projects` runs fresh ones."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_the_fixed_seeds_draw_each_kind_of_project():
     assert {seed: kind_of(Project.draw(seed)) for seed in SEEDS} == SEEDS
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_acknowledged_result_is_kept_or_the_cluster_says_that_it_may_not_be(tmp_path, seed):

@@ -14,7 +14,7 @@ import pytest
 from tests.support import warm_starts
 from tests.support.processes import DEADLINE_S, TWISTD, environment, wait_until
 
-pytestmark = pytest.mark.skipif(not warm_starts.POOL.is_on, reason="all starts are cold")
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(not warm_starts.POOL.is_on, reason="all starts are cold")]
 
 FACTS = """
 import atexit, gc, os, resource, signal, sys as s, tempfile, threading
@@ -52,6 +52,7 @@ def same_outcome(*arguments, **options):
     return found
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "arguments", [("-c", FACTS), ("-B", "-uc", FACTS), ("more/txraft_facts.py",), ("-m", "txraft_facts")]
 )
@@ -62,6 +63,7 @@ def test_a_forked_process_sees_what_a_new_one_sees(tmp_path, arguments):
     assert found[1:] == (["at the exit"], 0)
 
 
+@pytest.mark.full
 def test_it_inherits_what_has_changed_since_the_parents_started(tmp_path, stack):
     for _ in range(warm_starts.SEEDS):
         outcome(start(["-c", "import txraft"], tmp_path))
@@ -79,6 +81,7 @@ def test_it_ends_like_a_new_one(tmp_path, end):
     assert same_outcome(["-c", f"import os, txraft; print('buffered'); {end}"], tmp_path)[2] != 0
 
 
+@pytest.mark.full
 def test_running_servers_and_a_server_after_its_restart_have_different_hash_seeds(tmp_path, stack):
     def server(number):
         process = stack.enter_context(start(["-uc", "print(hash('txraft')); input()", str(number)], tmp_path))
@@ -107,6 +110,7 @@ def test_processes_with_a_given_hash_seed_have_their_own_random_numbers_and_time
     assert began_ns < int(first[1]) < int(second[1])
 
 
+@pytest.mark.full
 def test_a_quick_restart_sees_an_edit_of_the_same_size(tmp_path):
     for number in "1234":
         (tmp_path / "edited.py").write_text(f"print({number})")

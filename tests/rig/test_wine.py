@@ -25,8 +25,7 @@ from txraft.admin.private_files import write_private
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import verify
 
-# Without `process`, so that only the soak runs these.
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("windows")]
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("windows")]
 
 PROGRAMS = ROOT / "tests" / "portability" / "windows" / "programs"
 PATIENCE_S = 300

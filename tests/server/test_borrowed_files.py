@@ -12,7 +12,7 @@ from txraft.deploy.source_archive import process
 from txraft.errors import ChildFailed
 from txraft.user_code.fingerprint import code_of
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 @in_asyncio

@@ -17,6 +17,8 @@ from txraft.server.new_version import check_new_version
 from txraft.server.plan import make_plan
 from txraft.typed.plugin import TypedPlugin
 
+pytestmark = pytest.mark.gate
+
 MODELS = "import dataclasses\n@dataclasses.dataclass\nclass Owner:\n    name: str = ''\n"
 
 
@@ -48,6 +50,7 @@ async def check(project, monkeypatch):
     return check
 
 
+@pytest.mark.full
 def test_the_active_version_and_the_wrong_module_are_named(project, check):
     assert check({}) == ""
     assert check({"fees.py": "FEE = 2"}).startswith("note: the code has changed (in fees), so starting it is a deploy")
@@ -69,6 +72,7 @@ def test_the_active_version_and_the_wrong_module_are_named(project, check):
     assert "doesn't match its code: the copy of fees is missing" in check({"bank_v2/fees.py": None})
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_start_after_a_crash_gives_advice_for_the_last_version(project, check):
     for later in sorted(project.directory.glob("crashed-2/snapshots/*"))[1:]:
@@ -120,6 +124,7 @@ UNSOUND = {
 }
 
 
+@pytest.mark.full
 @in_asyncio
 @pytest.mark.parametrize("text", UNSOUND, ids=["setting", "migration"])
 async def test_an_unsound_edit_is_refused_by_the_check_and_the_server_but_not_in_a_restore(project, text):

@@ -19,7 +19,6 @@ from txraft.server.plan import make_plan
 from txraft.server.tap import check
 
 pytestmark = needs_linux("Landlock")
-long = pytest.mark.long
 
 FOR_RECORDS = 'if b"order" in chunks[0]: '
 """The start of a statement that doesn't run for an empty state."""
@@ -66,6 +65,7 @@ async def stopped(project):
         pass
 
 
+@pytest.mark.gate
 def test_a_restore_that_cannot_read_the_snapshot_is_refused_with_the_servers_message(project, stopped, said):
     assert said(shop()) == ""
     refusal, cause = said(shop(OLD_FORMAT)).splitlines()
@@ -74,7 +74,7 @@ def test_a_restore_that_cannot_read_the_snapshot_is_refused_with_the_servers_mes
     assert cause.startswith(f"The cause: ValueError: old format (at {project.directory}/shop.py:")
 
 
-@long
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("restore", "start", "part"),
     [
@@ -101,7 +101,7 @@ def test_only_a_failure_that_a_server_would_have_is_refused(stopped, said, monke
     assert text.startswith(start) and part in text
 
 
-@long
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("restore", "part"),
     [
@@ -130,14 +130,14 @@ def test_a_restore_has_no_effect_outside_of_the_child(project, stopped, said, re
     assert files() == before
 
 
-@long
+@pytest.mark.full
 def test_a_restore_that_hangs_is_reported_and_then_given_up(stopped, said, monkeypatch, capsys):
     monkeypatch.setattr(check_restore, "WAITS_S", (0.5, 0.5))
     assert "wasn't checked: it hasn't returned within 1 s" in said(shop("time.sleep(600)"))
     assert "still restoring the snapshot with this code, after 0.5 s" in capsys.readouterr().err
 
 
-@long
+@pytest.mark.full
 def test_the_trial_is_skipped_without_memory_or_before_a_start_by_systemd(stopped, said, monkeypatch):
     monkeypatch.setattr(check_restore, "available_bytes", lambda: 1 << 20)
     assert said(shop(OLD_FORMAT)).startswith("note: `restore` wasn't checked: it needs more than half of the")
@@ -145,7 +145,7 @@ def test_the_trial_is_skipped_without_memory_or_before_a_start_by_systemd(stoppe
     assert said(shop(OLD_FORMAT)).startswith("note: `restore` wasn't checked: that would only prolong")
 
 
-@long
+@pytest.mark.full
 def test_a_snapshot_may_be_deleted_during_the_trial_and_damage_is_only_a_warning(project, stopped, said, monkeypatch):
     path, talk = max(project.data_dir.glob("snapshots/*.snapshot")), check_restore._talk
     data = path.read_bytes()
@@ -156,7 +156,7 @@ def test_a_snapshot_may_be_deleted_during_the_trial_and_damage_is_only_a_warning
     assert not said(shop(OLD_FORMAT)).startswith("refused")
 
 
-@long
+@pytest.mark.full
 def test_a_missing_or_outdated_snapshot_asks_for_a_new_one(project, said):
     async def run():
         async with serving(project, shop(members="protected = False")):
@@ -167,7 +167,7 @@ def test_a_missing_or_outdated_snapshot_asks_for_a_new_one(project, said):
     assert "has restored" in said(shop(members="protected = False"))
 
 
-@long
+@pytest.mark.full
 @in_asyncio
 async def test_a_snapshot_from_before_the_active_code_is_pointed_out(project, stopped, said):
     async with serving(project, shop("assert chunks")):

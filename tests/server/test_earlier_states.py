@@ -27,6 +27,8 @@ from txraft.storage.stopped import Paths
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.user_code.fingerprint import code_of
 
+pytestmark = pytest.mark.gate
+
 PATHS = Paths("/data", "/data/raft.log", "/data/raft.state", "/data/snapshots")
 OF_WITNESS = 2
 """The simulator puts so many chunks before those of the machine."""

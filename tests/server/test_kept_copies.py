@@ -39,6 +39,7 @@ async def start_and_stop(project, files):
     return entry_of(code_of(machine).fingerprint)
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_copy_is_private_and_has_the_bytes_that_were_fingerprinted(project):
     files = {"shop/__init__.py": "import unseen", "unseen.py": "", "shop/bank.py": LATE, "rules.py": "A = 1"}
@@ -99,6 +100,7 @@ def test_each_change_of_a_further_file_has_its_copy_until_no_code_needs_it(tmp_p
     assert [copy.number for copy in archives.superfluous(known, needed)] == [7, 5, 4, 3, 1]
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_only_the_copies_of_needed_codes_and_of_this_start_stay(project):
     first = await start_and_stop(project, {"shop/bank.py": bank("pass")})
@@ -122,6 +124,7 @@ async def test_no_file_has_a_key_of_the_service(project):
         assert b"hunter2" not in b"".join(files.values())
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_purge_leaves_one_copy_although_an_older_one_has_the_same_code(project):
     plugin = project.load("shop:Shop", {"shop.py": plugin_shop(ports="")})
@@ -134,6 +137,7 @@ async def test_a_purge_leaves_one_copy_although_an_older_one_has_the_same_code(p
             assert archives.read(path)[0].options == {"shop_port": str(port)}
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_purge_keeps_the_copy_that_a_standby_needs(project):
     await start_and_stop(project, {"shop/bank.py": bank("pass")})
@@ -144,6 +148,7 @@ async def test_a_purge_keeps_the_copy_that_a_standby_needs(project):
         assert [name[:8] for name in project.kept()] == ["00000002", "00000003"]
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_start_that_is_refused_changes_no_copy(project):
     await start_and_stop(project, {"shop/bank.py": bank()})
@@ -155,6 +160,7 @@ async def test_a_start_that_is_refused_changes_no_copy(project):
     assert project.kept() == before
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_damaged_copy_is_written_again(project):
     await start_and_stop(project, {"shop/bank.py": bank()})
@@ -165,6 +171,7 @@ async def test_a_damaged_copy_is_written_again(project):
     assert [each.read_bytes() for each in path.parent.iterdir()] == [data]
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_full_disk_is_a_warning_and_the_copy_is_stored_later(project, monkeypatch):
     def pwrite(files, handle, offset, data, real=FileSystem.pwrite):
@@ -186,6 +193,7 @@ async def test_a_full_disk_is_a_warning_and_the_copy_is_stored_later(project, mo
             assert kept.has(entry_of(code_of(machine).fingerprint)) and len(project.kept()) == 1
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_late_import_gets_the_bytes_of_the_start(project):
     optional = "try:\n    import discounts\nexcept ImportError:\n    import rules\n    self.total += rules.fee()"

@@ -46,7 +46,8 @@ SHOP = {
 }
 
 
-@pytest.mark.parametrize("directory", ["app", pytest.param("site-packages", marks=pytest.mark.soak)])
+@pytest.mark.full
+@pytest.mark.parametrize("directory", ["app", "site-packages"])
 @in_asyncio
 async def test_a_child_replays_with_the_files_of_the_start(tmp_path, monkeypatch, directory):
     project = Project(tmp_path, monkeypatch, directory)
@@ -62,6 +63,7 @@ async def test_a_child_replays_with_the_files_of_the_start(tmp_path, monkeypatch
     assert len(project.kept()) == 1
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_copy_has_the_old_classes_and_replays_their_migration(project, monkeypatch):
     # The server would soon drop the log of the migration, which the child needs.
@@ -93,6 +95,7 @@ async def test_a_copy_has_the_old_classes_and_replays_their_migration(project, m
         await replay_all(server, new, server.node._store.snapshots.kept()[-1])
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_child_replays_a_database(project):
     source = bank("self.db.execute('INSERT INTO t VALUES (?)', ('x' * amount,))", "from txraft.parts import Database")
@@ -141,6 +144,7 @@ class Counter:
 """
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_plugin_gets_the_options_of_its_start(project):
     files = {"plug.py": PLUGIN, "counting.py": COUNTER}
@@ -162,24 +166,21 @@ async def test_a_plugin_that_opts_out_keeps_nothing(project):
     assert not (project.data_dir / "kept-source").exists()
 
 
-def soak(*values):
-    return pytest.param(*values, marks=pytest.mark.soak)
-
-
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("body", "sentence"),
     [
         pytest.param(
             "importlib.import_module('RULES'.lower())", "it imports rules, which isn't in the archive", id="module"
         ),
-        soak("importlib.import_module('GONE'.lower())", "it imports gone, which isn't in the archive"),
+        ("importlib.import_module('GONE'.lower())", "it imports gone, which isn't in the archive"),
         pytest.param(
             "open(os.path.dirname(__file__) + '/rates.csv').close()", "opens the data file rates.csv", id="data_file"
         ),
-        soak("pkgutil.get_data('bank', 'rates.csv')", "it opens the data file rates.csv"),
+        ("pkgutil.get_data('bank', 'rates.csv')", "it opens the data file rates.csv"),
         (f"while {IN_CHILD}: pass", r"at entry \d+, add\(1\): .*no progress for 2 s .* snapshot_child_timeout"),
-        soak(f"{IN_CHILD} and os.kill(os.getpid(), 9)", r"at entry \d+, add\(1\): .*ended by signal 9"),
-        soak(f"{IN_CHILD} and os._exit(3)", r"at entry \d+, add\(1\): .*ended with exit status 3"),
+        (f"{IN_CHILD} and os.kill(os.getpid(), 9)", r"at entry \d+, add\(1\): .*ended by signal 9"),
+        (f"{IN_CHILD} and os._exit(3)", r"at entry \d+, add\(1\): .*ended with exit status 3"),
     ],
 )
 @in_asyncio
@@ -195,6 +196,7 @@ async def test_a_child_that_cannot_repeat_a_command_says_why(project, body, sent
     assert len(project.kept()) == 1
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_an_older_copy_is_tried_if_the_newest_fails(project):
     # A docstring doesn't count, so both copies have the active code, and neither is deleted.
@@ -211,6 +213,7 @@ async def test_an_older_copy_is_tried_if_the_newest_fails(project):
             await outcome(server.node.kept_code.probe(entry_of(code_of(machine).fingerprint)))
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_nothing_of_a_copy_runs_if_its_fingerprint_differs(project, tmp_path):
     machine = project.load("bank:Bank", {"bank.py": bank()})
@@ -233,6 +236,7 @@ def hanging(pid_file):
     return bank(top=f"import io, os, posix, re, sys\nif {is_copy}: {note}; re.match('(a*)*b', 'a' * 99)")
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_cancelling_kills_the_child(project, tmp_path):
     machine = project.load("bank:Bank", {"bank.py": hanging(tmp_path / "pid")})
@@ -259,6 +263,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.full
 def test_a_child_dies_with_its_server(project, tmp_path):
     script = "from bank import Bank" + SCRIPT.format(*free_ports(2))
     project.write({"bank.py": hanging(tmp_path / "pid"), "main.py": script})
@@ -274,6 +279,7 @@ def test_a_child_dies_with_its_server(project, tmp_path):
         is_gone(pid) or os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.full
 def test_a_class_in_the_script_cannot_run_in_a_child(project):
     project.write({"main.py": bank() + SCRIPT.format(*free_ports(2))})
     done = subprocess.run([sys.executable, "main.py"], cwd=project.directory, capture_output=True, timeout=60)
@@ -285,7 +291,7 @@ def test_the_interpreter_is_python_also_under_uwsgi(monkeypatch):
     assert pathlib.Path(interpreter()).parent.parent == pathlib.Path(sys.exec_prefix)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @in_asyncio
 async def test_a_child_makes_a_class_with_type_arguments(project):
     top = "import typing\nT = typing.TypeVar('T')"

@@ -49,6 +49,7 @@ self.total = zlib.crc32(repr(seen).encode())
 DATA = ["prices.json", "shop/flag", "shop/a.sql", "shop/b.sql", "shop/tables/1.csv", "shop/tables/2.csv"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_moved", [False, True])
 @in_asyncio
 async def test_a_child_sees_the_files_of_its_release(project, tmp_path, monkeypatch, is_moved):
@@ -65,6 +66,7 @@ async def test_a_child_sees_the_files_of_its_release(project, tmp_path, monkeypa
     assert (directory / "shop/shop.log").read_text() == "imported"
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_child_reads_the_databases_of_its_release(project, monkeypatch):
     monkeypatch.chdir(project.directory)
@@ -89,6 +91,7 @@ for name in ("plain.db", "file:read%20only.db?mode=ro", "wal.db"):
             await replay_all(server, machine)
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_a_zipped_package_that_a_command_imports_reads_its_data(project, tmp_path, monkeypatch):
     reads = "int(pkgutil.get_data('rates', 'a')) + int((importlib.resources.files('rates') / 'a').read_text())"
@@ -103,6 +106,7 @@ async def test_a_zipped_package_that_a_command_imports_reads_its_data(project, t
         await replay_all(server, machine)
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_an_optional_module_stays_missing_after_a_deployment_adds_it(project):
     body = "if find_spec('extra'): import extra\nif find_spec('shop.extra'): import shop.extra\nself.total += 1"
@@ -115,9 +119,8 @@ async def test_an_optional_module_stays_missing_after_a_deployment_adds_it(proje
     assert importlib.util.find_spec("extra")
 
 
-@pytest.mark.parametrize(
-    "use", ["", "RATE * 2", pytest.param("money.rates.RATE is None", marks=pytest.mark.soak)], ids=repr
-)
+@pytest.mark.full
+@pytest.mark.parametrize("use", ["", "RATE * 2", "money.rates.RATE is None"], ids=repr)
 @in_asyncio
 async def test_a_child_may_lack_a_library_until_it_is_used(project, tmp_path, monkeypatch, use):
     libraries = Project(tmp_path, monkeypatch, "site-packages")
@@ -139,6 +142,7 @@ async def test_a_child_may_lack_a_library_until_it_is_used(project, tmp_path, mo
             assert chunks == expected
 
 
+@pytest.mark.full
 @in_asyncio
 async def test_the_first_start_says_that_the_copy_cannot_run(project):
     files = {"settings.py": "RATE = None", "bank.py": bank(top="import settings\nRATE = settings.RATE * 2")}

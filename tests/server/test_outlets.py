@@ -44,6 +44,7 @@ def test_a_stalled_reader_gets_the_first_and_last_lines_and_the_number_of_the_ot
     assert reader.readline() == "later\n"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("at_the_end", [False, True])
 @pytest.mark.parametrize("write_bytes", [3000, 10_000, 25_000], ids=["parts of lines", "lines", "several lines"])
 def test_long_lines_are_dropped_whole(pipe, monkeypatch, write_bytes, at_the_end):
@@ -110,6 +111,7 @@ def test_a_reader_that_is_too_slow_for_the_backlog_gets_the_last_lines_at_the_en
     assert notice.startswith(f"{len(LINES) - len(kept)} lines were dropped")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_blocking", [True, False])
 def test_a_slow_reader_loses_nothing(pipe, monkeypatch, is_blocking):
     reader, writer = pipe
@@ -194,6 +196,7 @@ def program(after, before=""):
     return subprocess.Popen(command, env=buffered, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize(
     "before", ["", "import os; vars(os).pop('RWF_NOWAIT', None)"], ids=["at once", "by the thread"]
@@ -206,6 +209,7 @@ def test_a_healthy_reader_has_each_line_at_a_crash(before):
     assert process.returncode == -signal.SIGKILL
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("before", ["", GEVENT], ids=["plain", "gevent"])
 def test_the_backlog_is_written_once_at_the_exit_and_a_forked_child_can_print(before):
@@ -226,6 +230,7 @@ print("ending", file=sys.stderr)
     assert lines == LINES
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_program_ends_although_nobody_reads():
     with program("outlets.STALL_S = outlets.LAST_S = 0.1; flood(); print('unflushed'); sys.exit(7)") as process:

@@ -312,6 +312,7 @@ def test_why_names_data_that_a_variable_leaves_behind(server: Server, monkeypatc
         wait_until(lambda: get("health")["verdict"]["state"] == "healthy", "the verdict ignores it")
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_sigterm_loses_no_acknowledged_write(server: Server) -> None:
     """T13"""
@@ -324,6 +325,7 @@ def test_sigterm_loses_no_acknowledged_write(server: Server) -> None:
         assert ask(server.kv_port, "get fruit") == "OK apple"
 
 
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("port", ["rpc_port", "kv_port", "http_server_port"])
 def test_a_port_in_use_is_one_line_and_creates_nothing(server: Server, port: str) -> None:
@@ -358,6 +360,7 @@ plugin = Plugin()
 """
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_check_config_finds_a_plugins_tcp_server_for_other_machines(server: Server) -> None:
     source = OPEN_PLUGIN.replace("strports import service", "internet import TCPServer")
@@ -368,6 +371,7 @@ def test_check_config_finds_a_plugins_tcp_server_for_other_machines(server: Serv
     assert done.returncode == 1 and "state_machine: other hosts can connect to 0.0.0.0:8901" in done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_port_that_a_plugin_opens_for_other_machines_needs_encryption(server: Server) -> None:
     """The plugin has declared no address, so nothing can be said before the port is open."""
@@ -383,6 +387,7 @@ def test_a_port_that_a_plugin_opens_for_other_machines_needs_encryption(server: 
         wait_until(lambda: is_open(port), "the port is open")
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_value_that_a_plugin_cannot_parse_is_reported_with_the_line_of_the_plugin(tmp_path: pathlib.Path) -> None:
     source = "from txraft.frontend import Plugin\nclass Till(Plugin):\n    name, description = 'till', 'Sells.'\n"
@@ -402,6 +407,7 @@ def is_open(port: int) -> bool:
     return True
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_an_impossible_data_directory_is_one_line(server: Server) -> None:
     with (server.directory / "raft.conf").open("a") as file:
@@ -412,6 +418,7 @@ def test_an_impossible_data_directory_is_one_line(server: Server) -> None:
     assert "/proc/nothing" in error
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_second_server_with_the_same_data_directory_does_not_start(server: Server) -> None:
     """T13"""
@@ -424,6 +431,7 @@ def test_a_second_server_with_the_same_data_directory_does_not_start(server: Ser
         assert ask(first_kv_port, "get nothing") == "OK null"
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_damaged_state_file_is_one_line_with_its_path(server: Server) -> None:
     with server.started() as process:
@@ -435,6 +443,7 @@ def test_a_damaged_state_file_is_one_line_with_its_path(server: Server) -> None:
     assert str(path) in error
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_an_invalid_configuration_is_one_line_and_creates_nothing(server: Server) -> None:
     result = run(server.command("heartbeat_rate=1000"), server.directory)
@@ -446,6 +455,7 @@ def test_an_invalid_configuration_is_one_line_and_creates_nothing(server: Server
     assert sorted(os.listdir(server.directory)) == ["raft.conf"]
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_server_that_fails_logs_why_and_ends_with_status_1(server: Server, tmp_path: pathlib.Path) -> None:
     """T03"""
@@ -470,6 +480,7 @@ def test_a_server_that_fails_logs_why_and_ends_with_status_1(server: Server, tmp
     assert "raised RuntimeError at entry " in said[0]
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_the_first_command_works_as_soon_as_the_port_is_open(server: Server) -> None:
     with server.started("min_election_timeout=900", "max_election_timeout=1000"):
@@ -478,6 +489,7 @@ def test_the_first_command_works_as_soon_as_the_port_is_open(server: Server) -> 
         assert answers[-1] == "OK null"
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_running_server_is_named_when_its_log_is_to_be_read(server: Server) -> None:
     with server.started() as process:
@@ -487,6 +499,7 @@ def test_a_running_server_is_named_when_its_log_is_to_be_read(server: Server) ->
     assert f"in use by another process, pid {process.pid}; stop that server first, or ask it" in result.stderr
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_daemon_serves_clients(server: Server) -> None:
     result = run(server.command(daemon=True), server.directory)
@@ -500,6 +513,7 @@ def test_a_daemon_serves_clients(server: Server) -> None:
     wait_until(lambda: not (server.directory / "pid").exists(), "the end of the daemon")
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_daemon_that_cannot_start_prints_why_and_leaves_no_pid_file(server: Server) -> None:
     with occupied(server.rpc_port):

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.processes import run
 
+pytestmark = pytest.mark.gate
+
 PROGRAM = """
 import logging, logging.config, sys
 from twisted.logger import globalLogBeginner, textFileLogObserver

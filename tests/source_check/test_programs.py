@@ -10,6 +10,8 @@ import re
 
 import pytest
 
+pytestmark = pytest.mark.gate
+
 ACROSS_FUNCTIONS = {
     "validator_in_a_helper_module_runs_after_a_change",
     "part_refuses_after_its_owner_has_changed",

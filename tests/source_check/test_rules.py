@@ -433,6 +433,7 @@ CASES = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("files", "told"), CASES.values(), ids=CASES)
 def test_the_rule(refusal, files, told):
     places = [

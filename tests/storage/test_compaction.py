@@ -104,6 +104,7 @@ def count_crash_points():
 CRASH_POINTS = count_crash_points()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("keep", "first_point"), [("none", 1), ("some", 2), ("all", 3)])
 def test_crash_at_any_call_leaves_the_old_state_or_the_new(keep, first_point):
     """S01, S02, S07, S13, S14, D02: write, rotate, take, compact, install, reset, and all over again."""
@@ -127,6 +128,7 @@ def test_crash_at_any_call_leaves_the_old_state_or_the_new(keep, first_point):
             assert server.look() == server.acknowledged, (seed, point)
 
 
+@pytest.mark.gate
 def test_a_crash_while_a_start_replaces_an_old_log_leaves_a_log_that_opens():
     """A second crash, while the first one is being repaired."""
     for seed in range(SEEDS):
@@ -146,6 +148,7 @@ def test_a_crash_while_a_start_replaces_an_old_log_leaves_a_log_that_opens():
             assert server.look() in (server.acknowledged, server.attempted), (seed, point)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("written", [0, 300])
 def test_a_failed_call_leaves_the_old_state_or_the_new(error, written):
@@ -219,6 +222,7 @@ def test_entries_that_a_snapshot_has_can_stay_for_slow_followers(server):
     assert [index for index, _, _ in entries(recovered.runs)] == [*range(5, 13)]
 
 
+@pytest.mark.gate
 def test_a_start_works_wherever_the_log_begins():
     """S01: restart at each possible start of the log."""
     for last_index in range(1, 13):

@@ -14,11 +14,13 @@ import pytest
 from tests.support.crash_states import states_of
 from tests.support.storage_steps import CALL_STRIDE, STATES_PER_CALL, STEPS
 
+pytestmark = pytest.mark.full
+
 SECOND_CRASHES = max(6, STATES_PER_CALL // 20)
 """For about so many disks of each step, crash again in the calls of the next start."""
 
 CALLS = 1 << 20 if CALL_STRIDE == 1 else 15
-"""The second crash is tried in about so many calls of a long start: in every one with `pytest --long`."""
+"""The second crash is tried in about so many calls of a long start: in every one with TXRAFT_TEST_STATES=300."""
 
 
 @pytest.mark.parametrize("name", STEPS)

@@ -112,6 +112,7 @@ def test_a_changed_sector_is_noticed_or_harmless(path, size):
     assert len(seen) > 1 or path not in (*WRITTEN.segments, STATE, WRITTEN.snapshots[-1])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", PATHS)
 def test_a_flipped_bit_is_noticed_or_harmless(path):
     """D03, D05, S11: the server refuses to start, or uses the snapshot before."""
@@ -126,6 +127,7 @@ def test_a_flipped_bit_is_noticed_or_harmless(path):
     assert "without its end" not in seen
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("path", PATHS)
 def test_a_cut_file_is_noticed_or_harmless(path):
     """D04, D11."""

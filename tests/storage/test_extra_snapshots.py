@@ -33,6 +33,7 @@ def test_it_does_not_count_and_any_newer_snapshot_replaces_it(keep):
     assert len(server.disk.file_names()) == keep
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("keep", "seed"), [("none", 0), ("all", 0), *(("some", seed) for seed in range(6))])
 def test_a_crash_at_each_step_between_writing_and_adopting(keep, seed):
     regular = [(2, None), (1, None)]

@@ -23,6 +23,7 @@ def has_closed_all(server):
     return (server.disk.open_paths(), server.disk.strays) == ([], [])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("written", [0, 300])
 @pytest.mark.parametrize("name", STEPS)
 def test_a_failed_call_leaves_the_old_state_or_the_new_and_nothing_open(name, written):
@@ -38,6 +39,7 @@ def test_a_failed_call_leaves_the_old_state_or_the_new_and_nothing_open(name, wr
     assert told > 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", [name for name in STEPS if STEPS[name].kind is SnapshotServer])
 def test_a_start_that_fails_after_a_crash_closes_its_files_and_can_be_repeated(name):
     """A crash in each call, then a failure in each call of the next start."""

@@ -80,6 +80,7 @@ def count_crash_points():
 CRASH_POINTS = count_crash_points()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("keep", ["none", "some", "all"])
 def test_crash_at_any_call_loses_nothing_acknowledged_and_invents_nothing(keep):
     """D02, D06, D10, D21: from the first call of the first start to the last call of the history."""
@@ -104,6 +105,7 @@ def test_crash_at_any_call_loses_nothing_acknowledged_and_invents_nothing(keep):
             assert found(server.open()) == server.acknowledged, (seed, point)
 
 
+@pytest.mark.gate
 def test_crash_during_the_recovery_from_a_crash_loses_nothing():
     """A second crash, while the first one is being repaired."""
     for seed in range(25):
@@ -121,6 +123,7 @@ def test_crash_during_the_recovery_from_a_crash_loses_nothing():
             assert found(server.open()) in allowed(server.acknowledged, attempted), (seed, point)
 
 
+@pytest.mark.gate
 def test_a_crash_while_a_torn_record_is_overwritten_leaves_a_log_that_opens():
     """D06: bytes of a record that was cut must not show up in the record that is written there next."""
     for seed in range(300):
@@ -146,6 +149,7 @@ def failures():
             yield call, number
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("written", [0, 5, 600])
 def test_a_failed_call_stops_the_store_and_loses_nothing_acknowledged(written):
     """D01, D08: a short write, and a failed sync that would succeed if repeated."""
@@ -167,6 +171,7 @@ def test_a_failed_call_stops_the_store_and_loses_nothing_acknowledged(written):
         assert found(server.open()) in allowed(server.acknowledged, attempted), (call, number)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("written", [0, 5, 600])
 def test_a_write_on_a_full_disk_can_be_repeated(written):
     """D08: whichever call finds the disk full. Only a sync is fatal, because it may have lost data."""

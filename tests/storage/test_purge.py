@@ -122,6 +122,7 @@ def prepared():
     return server
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
 def test_a_failed_call_leaves_the_old_state_or_the_new(error):
     probe = prepared()

@@ -59,6 +59,7 @@ def test_a_step_leaves_the_same_bytes_on_a_disk_in_memory_and_on_a_real_one(fres
     assert len(contents(real.disk)) > 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", STEPS)
 def test_a_process_killed_at_any_call_leaves_the_old_state_or_the_new(fresh, name):
     """D02, D12, D21, S07, S14. The lock ends with the process."""
@@ -76,6 +77,7 @@ def test_a_process_killed_at_any_call_leaves_the_old_state_or_the_new(fresh, nam
     assert count > 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", STEPS)
 def test_a_system_call_that_fails_leaves_the_old_state_or_the_new_and_nothing_open(fresh, name):
     """D01, D08, S14: one call fails for each possible error, or each call does."""
@@ -99,6 +101,7 @@ def test_a_system_call_that_fails_leaves_the_old_state_or_the_new_and_nothing_op
     assert told or count < 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", STEPS)
 def test_what_a_loss_of_power_leaves_is_the_same_for_a_server_on_real_files(fresh, name):
     """Write a sample of the disks of `test_crash_states` to real files."""
@@ -141,6 +144,7 @@ def try_to_start(server):
         server.close()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", STEPS)
 def test_a_full_file_system_loses_nothing_acknowledged(small, monkeypatch, name):
     """D08, D09: the disk gets full at each possible page. When there is room again, the server continues."""
@@ -174,6 +178,7 @@ def test_a_full_file_system_loses_nothing_acknowledged(small, monkeypatch, name)
     assert told or name not in ("first start", "append more than a segment", "take a large one", "restore")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", STEPS)
 def test_a_limit_on_the_file_size_loses_nothing_acknowledged(fresh, name):
     """A limit on the file size gives a real error, EFBIG, and needs no privileges."""

@@ -259,6 +259,7 @@ def test_a_snapshot_replaces_an_earlier_segment_that_was_emptied(make_site):
     assert site.last_index_after_restart() == site.last_index
 
 
+@pytest.mark.gate
 def test_no_record_is_taken_for_an_overwritten_log(make_site):
     site = make_site()
     for size in range(1, 5000, 37):

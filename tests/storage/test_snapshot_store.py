@@ -354,6 +354,7 @@ def count_crash_points():
 CRASH_POINTS = count_crash_points()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("keep", ["none", "some", "all"])
 def test_crash_at_any_call_loses_no_complete_snapshot(keep):
     """S07, S14, D02: while a snapshot is written, received or committed, or an old one is deleted."""
@@ -378,6 +379,7 @@ def test_crash_at_any_call_loses_no_complete_snapshot(keep):
                 assert server.indexes()[1] == found
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("written", [0, 600])
 def test_a_failed_call_costs_one_snapshot_and_no_other(error, written):
@@ -499,6 +501,7 @@ def test_verify_reports_its_progress(server):
     assert all(0 < stop - start <= 1 << 20 for start, stop in zip((0, *offsets), offsets, strict=False))
 
 
+@pytest.mark.gate
 def test_a_large_snapshot_is_synced_in_parts(server):
     """A write of the log on the same disk would have to wait for one long sync."""
     server.take(meta(), [b"x" * 100_000] * 300)

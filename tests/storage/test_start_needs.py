@@ -80,6 +80,7 @@ def test_all_entries_are_read_after_a_recent_change_of_the_members():
     assert [NEEDS.wanted_index(meta(100, membership_index=index)) for index in (1, 89, 90, 100)] == [89, 89, 0, 0]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(30))
 def test_the_needed_entries_are_those_of_a_full_read_however_leaders_have_replaced_them(seed):
     rng = random.Random(seed)

@@ -95,6 +95,7 @@ def test_every_file_is_read_to_its_end(server):
         assert data.size() == sum(len(server.disk.read_file(path)) for path in kept_files(server))
 
 
+@pytest.mark.gate
 def test_verify_notices_a_flipped_byte(server):
     """S11, D03, D18."""
     for path in [STATE, *kept_files(server)]:
@@ -220,6 +221,7 @@ def test_chop_refuses_entries_in_a_snapshot_and_missing_ones(server):
                 data.chop(index)
 
 
+@pytest.mark.gate
 def test_a_crash_during_chop_leaves_the_old_log_or_the_new(server):
     for point in range(1, 250):
         for keep in ("none", "some", "all"):
@@ -500,6 +502,7 @@ def test_chop_keeps_a_timed_snapshot_that_the_log_cannot_replace(server, index, 
     assert content(server.disk) == before
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("keep", ["none", "some", "all"])
 def test_a_crash_during_the_chop_of_a_timed_snapshot_loses_nothing(server, keep):
     mark_as_timed(server, 9)

@@ -106,6 +106,7 @@ def test_the_log_suits_the_tests_below():
     assert outcome(WRITTEN.files) == WRITTEN.complete
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("path", WRITTEN.paths)
 def test_a_log_cut_at_any_byte_is_a_prefix_of_what_is_left_or_refused(path):
     """D04."""
@@ -125,6 +126,7 @@ def stop_of(path):
     return max(stop for place_path, _, stop in WRITTEN.places if place_path == path)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("path", WRITTEN.paths)
 def test_a_flipped_byte_anywhere_loses_nothing(path):
     """D03, D05: change two bits of each byte, and each whole byte."""
@@ -233,6 +235,7 @@ def test_a_record_written_over_an_earlier_one_is_refused():
         make_wal(disk).recover(1)
 
 
+@pytest.mark.gate
 def test_an_incomplete_last_record_is_cut_and_logged(logged):
     """D04: some of its sectors are written, and others aren't."""
     rng = random.Random(3)
@@ -279,6 +282,7 @@ def test_a_gap_between_entries_is_refused():
         replay([], 0, [run(2, "b")])
 
 
+@pytest.mark.gate
 def test_a_damaged_complete_last_record_is_refused_and_not_cut():
     """D03: it may have been acknowledged."""
     for offset in range(LAST_START, LAST_STOP):
@@ -389,6 +393,7 @@ def test_compaction_works_after_a_crash_between_new_segment_and_record():
     assert entries(make_wal(disk).recover(4, previous_term=1)) == [(4, 3, b"e")]
 
 
+@pytest.mark.gate
 def test_random_damage_is_refused_or_harmless():
     """Change several bytes in several files at once."""
     rng = random.Random(5)

@@ -41,12 +41,12 @@ def numbers_of(release: str) -> tuple[int, ...]:
 
 def since(first):
     """
-    Return the releases from this one on, as parameters. The gate runs the last, and the soak the rest.
+    Return the releases from this one on, as parameters. All but the last are marked `full`.
 
     The last one has the id "last", so that a list of tests can name it once for all releases.
     """
     *earlier, last = [*RELEASES][[*RELEASES].index(first) :]
-    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier), pytest.param(last, id="last")]
+    return [*(pytest.param(each, marks=pytest.mark.full) for each in earlier), pytest.param(last, id="last")]
 
 
 def check_out(release: str, directory: pathlib.Path) -> pathlib.Path:

@@ -1,4 +1,4 @@
-"""Seeds for tests with random events: a few of them by default, all with `pytest --long`."""
+"""Seeds for tests with random events."""
 
 from __future__ import annotations
 
@@ -6,5 +6,6 @@ import pytest
 
 
 def seeds(few: int, count: int) -> list[object]:
-    """Return the numbers below `count`, as parameters of a test. All but the first `few` are marked `long`."""
-    return [*range(few), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(few, count))]
+    """Return the numbers below `count`, as parameters of a simulation. All but the first `few` are marked `full`."""
+    marks = [pytest.mark.full, pytest.mark.background]
+    return [*range(few), *(pytest.param(seed, marks=marks) for seed in range(few, count))]

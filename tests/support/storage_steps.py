@@ -28,15 +28,13 @@ PATHS = Paths(DATA_DIR, LOG, STATE, SNAPSHOTS)
 STATES_PER_CALL = int(os.environ.get("TXRAFT_TEST_STATES", "10"))
 """
 How many of the disks that a crash in one call may leave are tried. Further ones are a random sample.
-
-`pytest --long` tries 300; see tests/conftest.py.
 """
 
 STRIDE = 1 if STATES_PER_CALL > 300 else 3 if STATES_PER_CALL == 300 else 10
 """Slow tests take one of so many cases. TXRAFT_TEST_STATES above 300 makes them take all."""
 
 CALL_STRIDE = max(1, STRIDE // 3)
-"""Tests that crash in each call of a long history take one of so many calls: each one with `pytest --long`."""
+"""Tests that crash in each call of a long history take one of so many calls: each one with TXRAFT_TEST_STATES=300."""
 
 SEEDS = 30 if STATES_PER_CALL >= 300 else 4
 """How many random crashes of each kind are tried."""

@@ -1,4 +1,4 @@
-"""The fixed seeds of the gate. No invariant may be broken. `make soak` runs fresh seeds."""
+"""The fixed seeds of the gate. No invariant may be broken. `make seeds` runs fresh seeds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.rig.seeds import COMMAND, FIRST, Campaign, run_campaign
 FURTHER = 600
 """How many further seeds the gate tries if a change has cost the selected ones a rare outcome."""
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.gate, pytest.mark.background]
 
 
 @pytest.fixture(scope="module")

@@ -29,6 +29,7 @@ def running_cluster(seed: int = 1) -> tuple[Cluster, Damage]:
     return cluster, Damage(cluster, random.Random(seed))
 
 
+@pytest.mark.gate
 def test_a_flipped_bit_is_noticed_or_harmless():
     """D05: whichever bit flips, no durable entry is missing afterwards."""
     cluster, damage = running_cluster()
@@ -73,6 +74,7 @@ def test_lost_writes_of_one_server_do_no_harm():
     assert len(set(map(tuple, (server.machine.commands for server in cluster.servers.values())))) == 1
 
 
+@pytest.mark.gate
 def test_a_missing_segment_is_refused():
     """D11: this holds for every segment."""
     cluster, damage = running_cluster()

@@ -21,6 +21,7 @@ lazy, unprotected = Plugin(Lazy), Plugin(Lazy)
 unprotected.protected = False
 
 
+@pytest.mark.full
 def test_a_result_that_cannot_travel_gets_one_warning_and_fails_no_run(capsys):
     with pytest.warns(UserWarning, match="result of a query can't be sent.*list_iterator") as warned:
         simulate(f"{__name__}:lazy", first_seed=2, seeds=1, strict=True)

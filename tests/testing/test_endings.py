@@ -10,6 +10,8 @@ from txraft.testing.shrinking import failure_of
 from txraft.testing.simulation import Options, Simulation
 from txraft.testing.world.transfers import CHUNK_BYTES
 
+pytestmark = pytest.mark.gate
+
 
 def writes(count: int, first_ms: int) -> list[str]:
     """Return schedule lines for `count` writes, one every 10 ms."""
@@ -45,11 +47,12 @@ Its next check for room is only at 2.7 s.
 """
 
 
+@pytest.mark.full
 def test_a_leader_may_transfer_its_leadership_before_it_notices_that_its_disk_has_room() -> None:
     assert failures(FULL_LEADER) == {None}
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_server_that_never_notices_room_is_found_although_another_one_leads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("txraft.node.diagnosis.disk_space.RETRY_S", 1000.0)
     assert "InvariantBroken: a server did not find room for commands in time" in failures(FULL_LEADER)

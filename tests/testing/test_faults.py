@@ -150,6 +150,7 @@ def test_faults_stay_once_the_ending_has_begun():
     assert cluster.network.is_cut("s3", "s1")
 
 
+@pytest.mark.gate
 def test_a_server_halts_within_a_write_and_starts_again():
     """D02, D08, D21"""
     cluster, faults, leader_id = running_cluster()
@@ -225,6 +226,7 @@ def test_an_oversleeping_server_stays_disconnected_after_the_pause():
     assert cluster.node(leader_id).raft.role.name == "follower"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["mute", "sleep", "stall", "kill"])
 def test_an_ambush_hits_the_next_server_that_takes_the_role(how):
     cluster, faults, leader_id = running_cluster()
@@ -379,6 +381,7 @@ def test_a_stale_read_is_found():
         clients.check_history()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("number", range(1, 40))
 def test_a_server_that_crashes_during_its_start_starts_the_next_time(number):
     """D21: this holds for the first start and for later ones."""

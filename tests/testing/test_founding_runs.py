@@ -9,6 +9,8 @@ from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.simulation import Options, Simulation
 
+pytestmark = pytest.mark.gate
+
 LONE_FOUNDER_IS_WIPED = (
     "0 start s2\n0 start s3\n2000 change leader-0 +s2 +s3\n3000 isolate s1\n3001 lose-disk s1\n6000 heal"
 )

@@ -85,6 +85,7 @@ def shop(cluster):
         yield shop
 
 
+@pytest.mark.gate
 def test_arguments_results_and_exceptions_are_copies(cluster, shop):
     order = Order(["tea"])
     shop.order(order).items.append("from the result")
@@ -139,6 +140,7 @@ def test_each_timer_fires_at_its_own_time(cluster, shop):
     assert cluster.machine.rings == [START, START + HOUR, START + DAY]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("wake", "message"), [(lambda self: {}[7], "KeyError: 7"), (lambda self: None, "always has")])
 def test_a_broken_timer_fails_the_test(wake, message, monkeypatch):
     monkeypatch.setattr(replica, "MAX_ROUNDS", 100)
@@ -286,6 +288,7 @@ def test_overlapping_blocks_share_the_stand_in_for_an_async_client():
     asyncio.run(program())
 
 
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:Using `httpx` with")
 def test_the_examples_of_the_guide(tmp_path, monkeypatch):
     shop, first, second, death = blocks("python", "testing.md")

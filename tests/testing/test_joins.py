@@ -20,6 +20,8 @@ from txraft.testing.shrinking import parse_script
 from txraft.testing.simulation import Simulation
 from txraft.testing.world.cluster import Cluster
 
+pytestmark = pytest.mark.gate
+
 SCRIPT = pathlib.Path(__file__).with_name("regressions") / "auto_join_661630118.txt"
 OPTIONS, FORGOTTEN = parse_script(SCRIPT.read_text())
 ADVISED = "no voter in time.*s4.*may have been removed"

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import attrs
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from txraft.testing.checks.history import Operation
@@ -297,6 +298,7 @@ def random_history(rng: random.Random, make: Any) -> list[Operation]:
     return operations
 
 
+@pytest.mark.gate
 class OracleTests(SynchronousTestCase):
     def test_the_checker_agrees_with_an_exhaustive_search(self) -> None:
         for model, make in [
@@ -383,6 +385,7 @@ class CostTests(SynchronousTestCase):
             operations = real_history(random.Random(seed), count=2000, keys=10, processes=10, lost=0)
             self.assertLess(steps_of(operations), 2 * len(operations))
 
+    @pytest.mark.gate
     def test_a_single_key_takes_few_steps_too(self) -> None:
         for seed in range(3):
             operations = real_history(random.Random(seed), count=2000, keys=1, processes=10, lost=0)

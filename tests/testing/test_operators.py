@@ -13,6 +13,8 @@ from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.simulation import Options, Simulation
 from txraft.testing.workloads.operators import check_made
 
+pytestmark = pytest.mark.gate
+
 # Not the profile `removals`: there, a founder may start late, and changes have to wait for it.
 CALM = Options(seed=3, profile="members", size=3, ending="safety", timing=0, limits=0, spares=1)
 

@@ -92,6 +92,7 @@ def test_data_for_a_replaced_snapshot_is_found():
         first.append(0, DATA)
 
 
+@pytest.mark.gate
 def test_data_of_a_lost_connection_arrives_after_the_next_one_has_begun(monkeypatch):
     """The receiver refuses the late data, and soon has the whole snapshot."""
     monkeypatch.setattr(Network, "unnoticed", lambda self: 0.3)

@@ -41,13 +41,14 @@ def diverged(name: str, **more: int) -> StateDiverged:
     return error
 
 
+@pytest.mark.full
 def test_a_sound_machine_passes():
     totals = simulate("tests.support.broken_machines:sound", first_seed=2, seeds=4)
     assert (totals.seeds, totals.violations) == (4, 0)
     assert totals.outcomes["answered"] > 150
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_kv_passes():
     totals = simulate("kv", seeds=20)
     assert totals.outcomes["answered"] > 1000
@@ -68,6 +69,7 @@ def test_a_repeated_run_draws_the_same_random_numbers():
     assert str(diverged("random_choice")) == str(diverged("random_choice"))
 
 
+@pytest.mark.full
 def test_the_order_of_a_set_is_caught_whatever_the_hash_seed_of_this_process():
     error = diverged("set_order")
     assert error.command == b"pick"
@@ -80,6 +82,7 @@ def test_the_order_of_a_set_is_caught_whatever_the_hash_seed_of_this_process():
         assert f"PYTHONHASHSEED={3 - int(hash_seed)}" in run.stderr
 
 
+@pytest.mark.gate
 def test_an_answer_that_depends_on_the_order_of_a_set_is_caught():
     assert "two replicas differ in an answer: query b'count'" in str(diverged("query_of_a_set"))
 
@@ -90,16 +93,19 @@ def test_a_state_that_differs_is_shown_where_it_differs():
     assert f"at index {error.index} their snapshots first differ at chunk " in str(error)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["forgets_on_restore", "merges_on_restore", "snapshot_lives"])
 def test_a_wrong_restore_is_caught(name):
     assert "restore() did not restore the whole state on " in str(caught(name))
 
 
+@pytest.mark.gate
 def test_a_wrong_prepared_restore_is_caught():
     assert "restoring() did not restore the whole state on " in str(caught("prepares"))
     assert "the state changed before finish()" in str(caught("prepares_hastily"))
 
 
+@pytest.mark.gate
 def test_an_incomplete_snapshot_is_caught_by_later_commands():
     error = diverged("snapshot_leaves_out")
     assert re.search("restored from the snapshot at index|after restart", str(error.replicas))
@@ -117,6 +123,7 @@ def test_a_machine_that_raises_is_caught_with_the_command():
     assert re.search(r"LookupError: three is a crowd\n  command b'pick' at index \d+ on s\d", str(error))
 
 
+@pytest.mark.gate
 def test_a_machine_that_depends_on_batches_is_caught():
     assert "different batches" in str(diverged("depends_on_batches"))
 
@@ -149,6 +156,7 @@ def test_a_script_names_the_machine_and_its_options():
     assert parse_script(script(options, [], "why")) == (options, [])
 
 
+@pytest.mark.gate
 def test_the_same_seed_gives_the_same_run():
     options = Options.expand(3, machine="tests.support.broken_machines:sound")
     assert run_options(options).digest == run_options(options).digest
@@ -168,6 +176,7 @@ def test_a_machine_that_cannot_be_simulated_is_refused_with_the_reason(monkeypat
         simulate("tests.support.broken_machines:unable")
 
 
+@pytest.mark.gate
 def test_lost_and_repeated_commands_and_stale_answers_are_found():
     """These checks never fail in a working cluster."""
     simulation = Simulation(Options.expand(0, machine="tests.support.broken_machines:sound"))
@@ -342,6 +351,7 @@ class Tests(SynchronousTestCase):
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("runner", "text"), [("pytest", FIVE_LINES), ("twisted.trial", FOR_TRIAL)])
 def test_a_short_test_passes_and_fails(tmp_path, runner, text):
     """This includes trial, which fails a test for each logged error. Simulated disk failures must not be logged."""
@@ -360,6 +370,7 @@ def test_the_command_that_repeats_a_run_lacks_the_keys_of_the_service(monkeypatc
     assert "--option guests_most=5" in message and "hunter2" not in message
 
 
+@pytest.mark.gate
 def test_replay_runs_a_script(tmp_path):
     path = tmp_path / "script.txt"
     path.write_text(script(Options.expand(1, machine="tests.support.broken_machines:sound"), [], "why"))

@@ -21,16 +21,20 @@ from txraft.testing.faults.schedule import Action, draw, parse_schedule
 from txraft.testing.shrinking import failure_of, parse_script, script, shrink
 from txraft.testing.simulation import Options, Simulation
 
+pytestmark = pytest.mark.gate
+
 ROOT = pathlib.Path(__file__).parents[2]
 REGRESSIONS = sorted((ROOT / "tests" / "testing" / "regressions").glob("*.txt"))
 
 
+@pytest.mark.full
 def test_saved_failures_do_not_come_back():
     """Scripts of `raftctl simulate --scripts tests/testing/regressions`."""
     for path in REGRESSIONS:
         replay(path)
 
 
+@pytest.mark.full
 def test_a_seed_gives_the_same_run_in_every_process():
     """A run must not depend on hash order, the real clock or memory addresses."""
     program = "from tests.support.seed_runs import run_seed; print([run_seed(s).digest for s in (2, 3)])"
@@ -45,7 +49,7 @@ def test_different_seeds_give_different_runs():
     assert run_seed(2).digest != run_seed(3, Options.expand(2).profile).digest
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_every_fault_and_every_outcome_is_reached():
     """A fault that never happens tests nothing."""
     faults: Counter[str] = Counter()

@@ -102,6 +102,7 @@ def test_a_spin_ends_the_run_although_the_server_catches_the_error(low_limits):
         cluster.run(1)
 
 
+@pytest.mark.gate
 def test_a_node_that_flushes_for_ever_fails_with_its_seed(monkeypatch):
     monkeypatch.setattr(Reads, "answer", lambda self, *arguments: None)
     _, [failure] = run_seeds([Options.expand(3, "crashes")], jobs=1)
@@ -110,6 +111,7 @@ def test_a_node_that_flushes_for_ever_fails_with_its_seed(monkeypatch):
     assert "_armed_flush" in failure.why
 
 
+@pytest.mark.gate
 def test_a_spin_can_be_shortened_and_answers_do_not_excuse_it(low_limits, monkeypatch):
     def read_for_ever(node):
         return node.read(b"k1").addCallback(lambda _: node._clock.callLater(0, read_for_ever, node))
@@ -132,6 +134,7 @@ def test_a_test_may_send_any_number_of_requests_at_one_instant(low_limits):
     assert cluster.run_until(lambda: len(answers) == 4 * LIMIT)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("method", ["propose", "read"])
 def test_a_test_may_send_each_request_after_the_last_answer_while_no_time_passes(low_limits, method):
     cluster, server = elected(size=1)
@@ -166,6 +169,7 @@ def test_the_calls_that_waited_during_a_pause_do_not_count_but_a_spin_after_them
     assert len(ran) == 2 * LIMIT
 
 
+@pytest.mark.gate
 def test_calls_at_different_times_are_not_added_up(low_limits):
     cluster, server = elected()
     assert cluster.run_until(lambda: server.clock.timers > 2 * LIMIT, seconds=1000)
@@ -182,6 +186,7 @@ def run_with(monkeypatch, call):
     return run_seeds([Options.expand(7, "short")], jobs=1)[1]
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer's signal")
 def test_an_endless_loop_fails_the_run_with_its_line_and_is_saved_unshortened(monkeypatch, tmp_path):
     def loop():
@@ -197,6 +202,7 @@ def test_an_endless_loop_fails_the_run_with_its_line_and_is_saved_unshortened(mo
     assert parse_schedule(script.read_text()) == list(Simulation(failure.options).schedule)
 
 
+@pytest.mark.full
 def test_neither_a_wait_as_in_a_debugger_nor_many_short_calls_fail_the_run(monkeypatch):
     waits = [1.2]
     began = time.process_time()

@@ -112,6 +112,7 @@ def follow(advice, source, script, log):
     return source
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("edits", CASES, ids="+".join)
 def test_the_first_advice_is_enough(load, edits):
     log, source = Log(load(SOURCE, "shop_v2")), SOURCE

@@ -123,6 +123,7 @@ def errors(path: pathlib.Path, text: str) -> list[int]:
     return lines
 
 
+@pytest.mark.full
 def test_mypy_accepts_right_calls_and_refuses_wrong_ones(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("mypy")
     assert errors(tmp_path / "client.py", RIGHT) == []

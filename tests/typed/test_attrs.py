@@ -138,6 +138,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("kind", "value"), VALUES)
 def test_a_record_stays_the_same_in_a_call_a_result_a_snapshot_and_json(kind, value):
     log = Log(shelf := holding(kind))

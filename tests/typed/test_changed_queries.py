@@ -177,6 +177,7 @@ def periods(**values):
     return taking(enum.Enum("Period", values))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("before", "after", "kind", "why"),
     [

@@ -15,6 +15,8 @@ from tests.support.typed_log import Log
 from txraft.node.machine.present import MAX_AHEAD_MS
 from txraft.typed.calls.methods import encode_call
 
+pytestmark = pytest.mark.gate
+
 HOUR_MS = 3_600_000
 SECOND = timedelta(seconds=1)
 SLOW = {"heartbeat_rate": 400, "min_election_timeout": 750, "max_election_timeout": 1000, "check_percent": 0}

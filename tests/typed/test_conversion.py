@@ -129,6 +129,7 @@ def migrated_cents(new_name, extra=int):
     return log.replica.machine.orders[0].cents
 
 
+@pytest.mark.gate
 @pytest.mark.filterwarnings("error")
 def test_a_migration_gives_the_state_of_release_0_5_and_warns_of_a_change():
     with pytest.warns(RuntimeWarning, match="Shop.orders is converted.* changes Order.cents"):

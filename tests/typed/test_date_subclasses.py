@@ -93,6 +93,7 @@ with freeze_time("2030-01-02"):
 """
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_frozen_dates_reach_a_machine_in_memory_as_plain_ones(tmp_path):
     ended = run([sys.executable, "-c", IN_MEMORY], tmp_path)
@@ -122,6 +123,7 @@ with freeze_time("2030-01-02"):
 """
 
 
+@pytest.mark.full
 @pytest.mark.process
 def test_a_state_with_real_and_frozen_dates_keeps_its_digest_in_a_snapshot(tmp_path):
     ended = run([sys.executable, "-c", MIXED], tmp_path)

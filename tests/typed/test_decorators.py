@@ -22,6 +22,8 @@ from txraft.testing import InMemory, simulate
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.schemas import schema_of
 
+pytestmark = pytest.mark.gate
+
 LIBRARY = """
 import functools, time
 

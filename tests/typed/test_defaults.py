@@ -39,6 +39,7 @@ def upgraded(machine):
     return log
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mark", [command, query])
 @pytest.mark.parametrize("after", [3, 2**70])
 @pytest.mark.parametrize(

@@ -271,6 +271,7 @@ def test_the_work_grows_like_the_number_of_objects(make):
     assert work(make(400), at_most=5 * small) > small
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "make",
     [
@@ -363,7 +364,8 @@ def started(machine):
     return replica
 
 
-@pytest.mark.parametrize("seeds", [100, pytest.param(3000, marks=pytest.mark.long)])
+@pytest.mark.gate
+@pytest.mark.parametrize("seeds", [100, pytest.param(3000, marks=pytest.mark.full)])
 def test_random_states_have_the_same_digest_exactly_if_no_comparison_finds_a_difference(seeds):
     pairs, replica, restored = set(), started(Holder), TypedStateMachine(Holder)
     for seed in range(seeds):
@@ -469,6 +471,7 @@ def test_a_later_class_has_the_digest_of_the_active_version(shops):
     assert [*map(digests, replicas)] == [digests(replicas[0])] * 6
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("change", "counts_in_version_1"),
     [

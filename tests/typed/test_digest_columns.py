@@ -158,7 +158,7 @@ def tags(monkeypatch):
     return counts
 
 
-@pytest.mark.parametrize("seeds", [150, pytest.param(3000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [150, pytest.param(3000, marks=pytest.mark.full)])
 def test_random_states_have_the_outcome_of_the_walk(seeds, tags, monkeypatch):
     """The limits are lowered, so that small states reach them."""
     for name, limit in {"_MANY_ITEMS": 4, "_MIN_COLUMN": 2, "_MAX_ITEMS": 40, "_MAX_DEPTH": 4}.items():

@@ -33,6 +33,7 @@ def identity(kind, text):
     return identity_of_values(method, values_from_json(method, {"value": loads(text)}))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "one", "same", "other"),
     [

@@ -51,12 +51,13 @@ def faults_in(titles, directory):
             yield f"{title}: expected {told or outcome.expected}, but got {outcome.told or outcome.results}"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("subject", SELECTION)
 def test_a_selection_of_idioms_works_or_gets_advice(subject, tmp_path):
     assert [*faults_in(SELECTION[subject], tmp_path)] == []
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("number", range(len(BATCHES)))
 def test_each_idiom_works_or_gets_advice(number, tmp_path):
     assert [*faults_in(BATCHES[number], tmp_path)] == []

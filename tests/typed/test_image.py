@@ -191,13 +191,14 @@ SEEDED = {"derandomize": True, "deadline": None, "database": None, "suppress_hea
 SEEDED["phases"] = [Phase.generate]
 
 
+@pytest.mark.full
 @settings(max_examples=80, **SEEDED)
 @given(st.data())
 def test_any_state_is_restored_with_equal_values_of_equal_types(data):
     check_drawn_state(data)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @settings(max_examples=1000, **SEEDED)
 @given(st.data())
 def test_many_more_states_are_restored(data):
@@ -251,6 +252,7 @@ class Colour(enum.Enum):
     RED = (255, 0, 0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "value",
     [
@@ -294,6 +296,7 @@ def test_a_time_keeps_its_zone():
     assert repr(kept(time, dt.datetime)) == repr(time)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("wrap", "unwrap"),
     [(lambda it: [it], list.pop), (lambda it: (it,), lambda it: it[0]), (Box, lambda it: it.thing)],
@@ -371,6 +374,7 @@ def test_post_init_makes_again_what_cannot_be_stored_and_changes_nothing_else():
     assert (restored.history, restored.count, restored.lock.locked()) == (["new"], 5, False)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "make",
     [lambda: collections.defaultdict(lambda: 0), lambda: frozenset([range(3)]), lambda: {range(3): "a"}],
@@ -463,6 +467,7 @@ def test_a_new_field_gets_its_default_and_an_old_class_drops_it():
     assert not hasattr(restarted(upgraded, type(first.machine)).machine.points[0], "tags")
 
 
+@pytest.mark.gate
 def test_an_old_class_keeps_all_of_its_state_in_a_snapshot_of_a_class_with_more_types():
     old = dataclasses.make_dataclass("Point", [("x", Literal[1])])
     new = dataclasses.make_dataclass("Point", [("x", Literal[1, 2]), ("size", Size, Size.SMALL)])
@@ -478,6 +483,7 @@ AsDict = TypedDict("Job", {"name": str})  # noqa: UP013
 AsStruct = msgspec.defstruct("Job", [("title", str)], rename={"title": "name"})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("old", "before", "new", "after"),
     [
@@ -507,6 +513,7 @@ def test_the_new_format_begins_at_an_entry_of_the_log():
     assert restarted(replica).machine.total == "five"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("make", [dataclasses.make_dataclass, NamedTuple])
 @pytest.mark.parametrize("field", ["x", "y"])
 def test_a_named_tuple_is_not_taken_for_another_class_of_its_name(make, field):

@@ -98,6 +98,7 @@ VALUES = f"""
 """.split()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", TYPES, ids=str)
 def test_schemas_say_exactly_what_is_accepted_and_what_is_sent(kind):
     replica = echo_of(kind)
@@ -162,6 +163,7 @@ def test_keys_that_are_records_go_both_ways():
     assert run(echo_of(dict[Point, int]), "echo", {"value": {'{"x": 1}': 2}}) == b'{"{\\"x\\":1,\\"y\\":0.5}":2}'
 
 
+@pytest.mark.gate
 def test_description_has_the_methods_of_clients_in_the_order_of_the_source():
     about = describe_machine(started(Bank))
     deposit = about.method("deposit")

@@ -55,6 +55,7 @@ def test_a_name_may_be_repeated_with_an_equal_value():
     assert echo(Any, '{"a": 1.0, "b": ":"}, "value": {"b": "\\u003a", "a": 1, "a": 1}') == {"a": 1, "b": ":"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "one", "other"),
     [

@@ -10,6 +10,8 @@ from txraft.errors import WrongVersion
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.literals import literals_of
 
+pytestmark = pytest.mark.gate
+
 BANK = """\
 import datetime as dt, enum, os, dataclasses
 from datetime import timedelta

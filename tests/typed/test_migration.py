@@ -20,6 +20,8 @@ from txraft.typed.plugin import TypedPlugin
 from txraft.typed.replica.offline_checks import require_fit
 from txraft.typed.state_machine import TypedStateMachine
 
+pytestmark = pytest.mark.gate
+
 
 def restored(machine, replica):
     other = TypedStateMachine(machine)

@@ -96,6 +96,7 @@ def test_a_new_field_with_a_varying_default_is_refused(check, fields, why):
         check(fields)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "case",
     [
@@ -131,6 +132,7 @@ def test_other_new_fields_are_fine(check, case):
     check(**case)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "field",
     [

@@ -143,6 +143,7 @@ class Doors(Machine):
         raise NotImplementedError
 
 
+@pytest.mark.gate
 def test_two_base_classes_with_timers_are_refused_but_replay_as_before() -> None:
     class Both(Leases, Doors):
         pass
@@ -180,6 +181,7 @@ def test_a_subclass_of_txrafts_part_has_its_type_argument_as_the_root() -> None:
     assert msgspec.structs.replace(subclass, constants=given.constants) == given != plain
 
 
+@pytest.mark.gate
 def test_a_part_without_a_type_gets_a_warning() -> None:
     class Forgetful(Leases):
         notes = Queue[str]()
@@ -357,6 +359,7 @@ class Peeking(Machine):
         return self.notes.put("peeked")
 
 
+@pytest.mark.gate
 def test_the_source_of_parts_is_checked_except_for_helpers_and_the_leaders_methods() -> None:
     assert findings(Shop) == TypedPlugin(Shop).doubts() == []
     [clock], [change] = findings(owner(a=owner(b=Clocked))), findings(Peeking)
@@ -481,6 +484,7 @@ def test_an_exception_of_the_leaders_command_is_logged() -> None:
 # -- versions
 
 
+@pytest.mark.gate
 def test_a_part_changes_at_one_entry_without_a_new_version_of_its_owner() -> None:
     before, after = owner(locks=Leases), owner(locks=Leases2)
     new = TypedStateMachine(after)
@@ -545,6 +549,7 @@ def test_settings_are_those_of_the_entry_that_adds_the_part() -> None:
     assert other.machine.q.limit == 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("after", "message"),
     [

@@ -18,6 +18,8 @@ from txraft.testing import InMemory
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.model.machine import EPOCH, MS
 
+pytestmark = pytest.mark.gate
+
 HOUR_MS = 3_600_000
 OLD_LOGINS = "FROM logins WHERE at < datetime('now', '-5 seconds')"
 

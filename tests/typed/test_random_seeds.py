@@ -110,6 +110,7 @@ def test_each_cluster_has_its_own_initial_values_which_a_replay_repeats():
     assert first.replayed(Shop).machine.keys() == first.ask(Shop.keys)
 
 
+@pytest.mark.gate
 def test_the_entry_of_a_deployment_has_its_own_initial_values_too():
     logs = Served(Dice), Served(Dice)
     for log in logs:
@@ -146,6 +147,7 @@ def test_an_object_that_only_some_servers_build_doesnt_change_the_commands_value
     assert first.call(Lazy.roll, True) == second.call(Lazy.roll, False)
 
 
+@pytest.mark.gate
 def test_an_offline_migration_doesnt_repeat_the_last_commands_values():
     log = Served(MigratedShop, first=Dice)
     token = log.call(Dice.roll)

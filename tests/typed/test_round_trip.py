@@ -215,6 +215,7 @@ class StructTicket(msgspec.Struct):
         self.remaining = self.quantity
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("remaining", [7, 0])
 @pytest.mark.parametrize(
     "kind",

@@ -75,6 +75,7 @@ def test_an_enum_keeps_its_bytes_beside_a_converted_argument(base):
     assert call(Day) == call(date)
 
 
+@pytest.mark.gate
 def test_a_rendered_template_can_be_in_a_job():
     cluster = InMemory(Shop)
     cluster.connect().mails.put(Mail(SafeString("<p>")))

@@ -109,6 +109,7 @@ def with_sqlite():
 CASES = [(edit, place) for edit in EDITS for place in PLACES if "row" not in place or edit.family in IN_COLUMNS]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("edit", "place"), CASES, ids=str)
 def test_a_stored_value_keeps_its_meaning_unless_the_edit_is_named(project, edit, place):
     old = project.load("shop:Shop", {"shop.py": shop(place), "models.py": edit.old.source})
@@ -331,6 +332,7 @@ def migrating(project, release):
 ORDER = "@dataclass\nclass Order:\n    status: Edited = Edited.OPEN"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("body", "top", "is_refused"),
     [
@@ -361,6 +363,7 @@ def test_a_migration_must_refer_to_a_renumbered_enum(migrating, body, top, is_re
     assert ("Edited.PAID` now belongs to" in found, bool(found)) == (is_refused, is_refused)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("top", "line"), [("", "_ = Edited"), ("del Edited", "from models import Edited; _ = Edited")], ids=["", "import"]
 )

@@ -35,6 +35,7 @@ def load(monkeypatch):
     return load
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("part", ["", "locks: Locks"])
 @pytest.mark.parametrize("body", ["def check(self): raise {}('no')", "error = property(lambda self: {})"])
 @pytest.mark.parametrize(

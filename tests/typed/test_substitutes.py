@@ -77,6 +77,7 @@ def test_a_refusal_says_what_to_use_instead(kind, members, advice):
         TypedPlugin(shop(kind, **members))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "value", "warning"),
     [
@@ -98,6 +99,7 @@ def test_an_initial_value_that_changes_is_served_with_a_warning(kind, value, war
     assert warning in found
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "value"),
     [

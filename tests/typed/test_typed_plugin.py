@@ -294,6 +294,7 @@ class Long(Machine):
         self.text = text
 
 
+@pytest.mark.gate
 def test_a_machine_is_found_by_module_and_class() -> None:
     plugin = find_state_machine(f"{__name__}:Everything")
     assert (plugin.description, id_of(plugin)) == ("Takes values of all types.", "everything/3")
@@ -327,6 +328,7 @@ def test_invented_calls_fit_the_types() -> None:
     assert plugin.command(random.Random(5)) == plugin.command(random.Random(5))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("machine", "error", "why"),
     [
@@ -344,7 +346,7 @@ def test_the_simulation_finds_wrong_machines(machine: type[Machine], error: type
         simulate(f"{__name__}:{machine.__name__}", seeds=3, strict=True)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_command_may_say_that_it_keeps_its_changes() -> None:
     assert simulate(f"{__name__}:Counting", seeds=1).seeds == 1
 
@@ -354,6 +356,7 @@ def test_ctrl_c_ends_the_simulation_and_is_no_violation() -> None:
         run_seeds([Options.expand(0, machine=f"{__name__}:Interrupted")], jobs=1)
 
 
+@pytest.mark.gate
 def test_the_simulation_passes_a_machine_with_long_entries() -> None:
     simulate(f"{__name__}:Long", seeds=1)
 

@@ -417,6 +417,7 @@ class Office(Machine):
     positive: Jobs[Annotated[int, msgspec.Meta(gt=0)]]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("make", [Office, lambda: copy.deepcopy(Office()), lambda: InMemory(Office).machine])
 def test_a_plain_object_refuses_the_same_payloads_as_a_server(make):
     office = make()
@@ -426,6 +427,7 @@ def test_a_plain_object_refuses_the_same_payloads_as_a_server(make):
     office.typed.jobs.put({"price": PRICE})
 
 
+@pytest.mark.gate
 def test_a_plain_generic_object_refuses_a_payload_only_if_it_knows_its_type_arguments():
     for jobs in (Jobs[dict](), Mails(), Pipeline[dict]().jobs):
         refusal(jobs.put, {"price": PRICE})
@@ -452,6 +454,7 @@ def test_all_servers_name_the_same_item_of_a_set():
     assert len({refusal(Jobs[set]().put, in_order(order)) for order in (items, items[::-1])}) == 1
 
 
+@pytest.mark.gate
 def test_a_clients_payload_that_stays_equal_but_would_lose_its_type_is_refused():
     why = refusal(InMemory(Office).connect().mails.put, {"size": Size.S})
     assert why.startswith("Office.mails.put: the argument payload has a value of the type Size")
@@ -460,6 +463,7 @@ def test_a_clients_payload_that_stays_equal_but_would_lose_its_type_is_refused()
 # -- servers
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["query", "queries", "command", "commands", "watch", "stale", "embedded"])
 def test_each_way_to_a_result_carries_its_mark(how):
     shop = shop_class(dict, {"a": PRICE})
@@ -485,6 +489,7 @@ def test_no_mark_means_something_else_to_a_client_of_release_0_14():
     assert all(len(mark) == 1 and b"?" < mark < NOT_KEPT for mark in LOSSES)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("size", [1, 100_000])
 def test_a_json_caller_gets_the_result(size):
     ports = serving(shop_class(dict, {"a": PRICE, "b": "b" * size}))
@@ -497,6 +502,7 @@ def test_the_log_shows_the_result():
     assert "17.25" in show_outcome(Log(shop).append(encode_call(shop.take, (), {})))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("calls", [["take"], ["take", "take"], ["take", "missing"]])
 def test_a_mark_changes_no_checksum(calls):
     sums = []

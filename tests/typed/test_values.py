@@ -110,6 +110,7 @@ def test_a_result_that_is_too_deep_is_an_error_of_the_caller(level):
     assert (call(replica, Odd.nest, 2), replica.machine.calls) == ([[0]], 3)
 
 
+@pytest.mark.gate
 def test_all_servers_refuse_the_same_results():
     def outcomes(own_calls):
         if own_calls:
@@ -151,6 +152,7 @@ def narrowed(old, new, *args):
     return replicas[1].machine.last
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("old", "new", "known", "unknown"),
     [

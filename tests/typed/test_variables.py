@@ -251,6 +251,7 @@ if sys.version_info >= (3, 15):
     USES["later.seen.append(1)"] = True
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("body", "is_used"), USES.items())
 def test_a_modules_variable_is_watched_only_if_the_code_uses_it(load, body, is_used):
     variable = "RATE = 1\nseen = []\n"
@@ -364,6 +365,7 @@ def warnings_in(logged):
     return [text for text in map(formatEvent, logged) if "has changed, but" in text]
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_server_warns_once_and_before_the_snapshot(project, load, logged):
     machine = load(COUNTING)
@@ -376,6 +378,7 @@ async def test_a_server_warns_once_and_before_the_snapshot(project, load, logged
     assert len(warnings_in(logged)) == 1
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_server_compares_its_stop_with_its_start(project, load, logged):
     machine = load(COUNTING)
@@ -387,6 +390,7 @@ async def test_a_server_compares_its_stop_with_its_start(project, load, logged):
     assert len(warnings_in(logged)) == 1
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_program_may_set_a_variable_before_it_serves(project, load, logged):
     machine = load(bank("self.total += FEES['a']", "FEES = {}"))
@@ -397,6 +401,7 @@ async def test_a_program_may_set_a_variable_before_it_serves(project, load, logg
     assert warnings_in(logged) == []
 
 
+@pytest.mark.gate
 @in_asyncio
 async def test_a_failing_comparison_does_not_affect_the_server(project, load, monkeypatch):
     monkeypatch.setattr(variables, "declaration_of", lambda *_: 1 / 0)

@@ -234,6 +234,7 @@ def test_a_new_wake_needs_a_new_version_and_an_old_one_must_stay() -> None:
 ADD = r"`@command add\(amount: int, times: int = 1\)` is "
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("machine", "why"),
     [

@@ -130,6 +130,7 @@ def test_it_covers_the_users_modules_and_no_library(code):
     assert sorted(code().modules) == ["bank", "calendar_of_fees", "fees.base", "fees.table", "rules"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "edit",
     [

@@ -21,6 +21,8 @@ from txraft.user_code.dependencies import MAX_NAMES, OTHERS, gather, source_of
 from txraft.user_code.fingerprint import code_of
 from txraft.user_code.import_trace import MAX_BYTES
 
+pytestmark = pytest.mark.gate
+
 HERE = "import importlib, os, pathlib, pkgutil, shutil\nHERE = pathlib.Path(__file__).parent\n"
 READS = f"""{HERE}
 SCHEMA = pkgutil.get_data("shop", "schema.sql")
@@ -179,6 +181,7 @@ def test_the_hash_of_a_file_depends_on_the_source_and_not_on_its_mode(project):
     assert hashed(0o600, "") == hashed(0o644, "# a comment") != hashed(0o600, "A = 1")
 
 
+@pytest.mark.full
 def test_too_many_and_too_large_files_get_warnings(project):
     files = {f"tables/{number}": "" for number in range(MAX_NAMES + 1)} | {"tables/huge": "x" * (MAX_BYTES + 1)}
     reads = HERE + "for each in HERE.glob('tables/*'): each.read_bytes()"
@@ -188,6 +191,7 @@ def test_too_many_and_too_large_files_get_warnings(project):
     assert len(code_of(machine).dependencies) == MAX_NAMES + 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("edits", "refused"),
     [

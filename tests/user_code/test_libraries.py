@@ -51,12 +51,14 @@ def test_the_libraries_are_those_that_the_modules_import(tmp_path, monkeypatch, 
     assert code_of(machine).builds.keys() == {"Python", *expected}
 
 
+@pytest.mark.gate
 def test_the_users_own_distribution_is_no_library(site):
     site.write(installed("shop", "9", "shop/__init__.py", "shop/bank.py", "shop/rules.py"))
     machine = site.load("shop.bank:Bank", {"shop/bank.py": bank(top="import money, shop.rules")})
     assert code_of(machine).libraries == {"py-money-tools": "1.5"}
 
 
+@pytest.mark.gate
 def test_a_distribution_without_metadata_leaves_the_fingerprint_alone(site):
     def code():
         modules._distributions.cache_clear()

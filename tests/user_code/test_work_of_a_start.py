@@ -15,6 +15,7 @@ NAMES = [f"part{number}" for number in range(5)]
 UNUSED = f"def unused():\n    from shop import {', '.join(NAMES)}\n"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("importer", "counts"), [("shop/bank.py", True), ("shop/cli.py", True), ("shop/__init__.py", False)]
 )

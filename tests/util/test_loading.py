@@ -6,6 +6,8 @@ import pytest
 
 from txraft.util.loading import keep_until_exit, release, without_collections
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize("is_enabled", [True, False])
 def test_the_collector_is_as_before_even_after_a_failed_import(is_enabled, request):

@@ -24,6 +24,7 @@ print(flush=True)
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("setup", "work"),
     [

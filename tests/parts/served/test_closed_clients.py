@@ -20,6 +20,8 @@ from tests.support.served_parts import Server, Shop, in_thread
 from txraft.client import AsyncClient, connect, watch
 from txraft.testing import InMemory
 
+pytestmark = pytest.mark.gate
+
 Connect = Callable[[], Any]
 
 
@@ -79,7 +81,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 @pytest.mark.parametrize("cancelled_by", ["main", "asyncio.run"])
 def test_a_task_that_ends_after_its_client_releases_its_lock_before_the_program_exits(

@@ -23,6 +23,8 @@ from tests.support.served_parts import (
 from txraft.client import AsyncClient
 from txraft.parts import LockLost, Locks, LockTimeout, QueueFull, leases
 
+pytestmark = pytest.mark.full
+
 
 def waiting(shop: Shop, name: str) -> int:
     return sum(each.waiting for each in shop.locks.overview() if each.name == name)

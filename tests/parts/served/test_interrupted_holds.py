@@ -22,11 +22,9 @@ from txraft.client import Remote
 from txraft.parts import leases, statements
 from txraft.parts.locks import holding
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")]
 
-GRAINS = pytest.mark.parametrize(
-    "each_bytecode", [pytest.param(False, id="lines"), pytest.param(True, id="bytecodes", marks=pytest.mark.long)]
-)
+GRAINS = pytest.mark.parametrize("each_bytecode", [pytest.param(False, id="lines"), pytest.param(True, id="bytecodes")])
 FREE_S = 10.0
 
 

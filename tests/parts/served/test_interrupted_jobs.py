@@ -32,6 +32,7 @@ async def use_async(job) -> None:
         pass
 
 
+@pytest.mark.full
 def test_an_exception_anywhere_in_with_job_ends_the_renewals(shop: Shop, name: str) -> None:
     def work() -> None:
         with contextlib.closing(iter(shop.mails.work(queue, lease=DAY))) as jobs:
@@ -44,6 +45,7 @@ def test_an_exception_anywhere_in_with_job_ends_the_renewals(shop: Shop, name: s
     gc.collect()
 
 
+@pytest.mark.gate
 def test_an_exception_anywhere_in_with_job_never_repeats_a_single_attempt(shop: Shop, name: str) -> None:
     def work() -> None:
         with contextlib.closing(iter(shop.mails.work(queue, lease=DAY))) as jobs, next(jobs):
@@ -57,6 +59,7 @@ def test_an_exception_anywhere_in_with_job_never_repeats_a_single_attempt(shop: 
     gc.collect()
 
 
+@pytest.mark.full
 def test_an_exception_anywhere_in_async_with_job_ends_the_renewals(shop: Shop, run: Run, name: str) -> None:
     async def work(client) -> None:
         mails = client.part(Shop.mails)

@@ -11,6 +11,8 @@ from tests.support.served_parts import Shop
 from txraft.client import AsyncClient
 from txraft.errors import Unavailable
 
+pytestmark = pytest.mark.gate
+
 
 async def request(client, name):
     async with client:

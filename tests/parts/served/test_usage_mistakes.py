@@ -20,6 +20,8 @@ from tests.support.served_parts import (
 from txraft.client import AsyncClient, connect
 from txraft.parts import LockLost
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_forked_child_neither_has_nor_ends_the_lock_and_the_job_of_its_parent(shop: Shop, name: str) -> None:

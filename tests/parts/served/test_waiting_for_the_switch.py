@@ -17,7 +17,7 @@ from txraft.errors import LockTimeout, UpgradePending
 from txraft.parts import Jobs, Locks, Schedule
 from txraft.server.embedded.embedding import LoopReactor
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.gate
 
 
 class Before(Machine):
@@ -84,6 +84,7 @@ async def with_twisted(address):
         await reactor.close()
 
 
+@pytest.mark.full
 def test_workers_and_locks_of_each_client_start_after_the_switch(tmp_path, caplog):
     server = Server(tmp_path)
     server.start(Before)

@@ -23,6 +23,8 @@ from txraft.parts import Jobs, leases
 from txraft.parts.jobs import working
 from txraft.typed import port
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture
 def patient(monkeypatch) -> None:

@@ -35,6 +35,8 @@ from txraft.parts import JobLost, Jobs
 from txraft.parts.jobs import idle_list, working
 from txraft.typed import port
 
+pytestmark = pytest.mark.gate
+
 
 def test_the_first_example_runs(shop: Shop) -> None:
     sent = []
@@ -457,6 +459,7 @@ def test_a_program_that_ends_after_break_gives_the_next_job_back(server: Server,
     assert attempts(shop, name) == [0]
 
 
+@pytest.mark.full
 def test_a_program_that_stops_the_only_server_after_break_gives_the_next_job_back(tmp_path: pathlib.Path) -> None:
     async def main() -> list[tuple[str, int]]:
         async with serve(Shop, http_server_port=None, **settings) as server:

@@ -11,7 +11,7 @@ from tests.support.processes import DEADLINE_S, wait_until
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 BANK = """
 from txraft import Machine, command, query

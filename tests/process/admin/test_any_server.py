@@ -15,7 +15,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, ask, environment, free_
 from tests.support.real_servers import Server, leader_of, start_all, three_servers
 from tests.support.telnet import TelnetClient
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 
 def raftctl(server: Server, line: str, status: int | None = 0, typed: str = "") -> str:

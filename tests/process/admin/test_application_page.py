@@ -13,7 +13,7 @@ from tests.support.application_page import control, row, run, start
 from tests.support.observed import CALM, chromium, get, make_servers, start_healthy
 from tests.support.processes import ask, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TEXT = "<img/src=x>`a`&b=#,"
 LARGE = 2**70 + 1
@@ -129,7 +129,6 @@ def browses_the_state(browser):
     browser.shows("#state-view .content", "did you mean motto?")
 
 
-@pytest.mark.soak
 def test_the_page_follows_a_watch_a_lost_server_and_a_token_for_monitoring(tmp_path, stack):
     browser, server = stack.enter_context(chromium(tmp_path / "profile")), start(tmp_path, stack, SHOP)
     browser.open(server, "/application")
@@ -162,7 +161,6 @@ def test_the_page_follows_a_watch_a_lost_server_and_a_token_for_monitoring(tmp_p
     assert_is_sound(browser)
 
 
-@pytest.mark.soak
 def test_the_page_follows_a_deployment_and_keeps_what_was_typed(tmp_path, stack):
     browser, server = stack.enter_context(chromium(tmp_path / "profile")), start(tmp_path, stack, SHOP)
     browser.open(server, "/application")
@@ -180,7 +178,6 @@ def test_the_page_follows_a_deployment_and_keeps_what_was_typed(tmp_path, stack)
     browser.shows(f"{row('deposit')} .json", "10")
 
 
-@pytest.mark.soak
 def test_the_key_value_store_gets_its_figures_and_its_address(tmp_path, stack):
     browser = stack.enter_context(chromium(tmp_path / "profile"))
     [server] = start_healthy(make_servers(tmp_path, *CALM, count=1), stack)
@@ -212,7 +209,6 @@ class Shop(Machine):
 '''
 
 
-@pytest.mark.soak
 def test_an_operator_browses_the_tables(tmp_path, stack):
     def column(number):
         return [each.strip() for each in browser.text(f"#tables-view td:nth-child({number})").split("\n") if each]
@@ -277,7 +273,6 @@ class Shop(Machine):
 """
 
 
-@pytest.mark.soak
 def test_the_state_leads_from_txrafts_parts_to_their_views(tmp_path, stack):
     def follow(text, place, shown):
         browser.shows("#state-view", text)

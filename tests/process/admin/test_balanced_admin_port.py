@@ -14,7 +14,7 @@ from tests.support.hosts import Hosts, why_not_possible
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, environment, wait_until
 from tests.support.releases import PREVIOUS, check_out, server_command
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("haproxy"), reason="haproxy is not installed")]
+pytestmark = pytest.mark.skipif(not shutil.which("haproxy"), reason="haproxy is not installed")
 
 HOSTS = ["10.78.0.11", "10.78.0.12", "10.78.0.13"]
 """Further addresses of host 1. The wire knows no such hosts, and drops the packets."""
@@ -25,7 +25,8 @@ HAPROXY = "listen admin\n bind :8000\n mode tcp\n balance roundrobin\n" + "".joi
 )
 
 
-@pytest.mark.parametrize("release", ["this", pytest.param(PREVIOUS, marks=pytest.mark.soak, id="last")])
+@pytest.mark.full
+@pytest.mark.parametrize("release", ["this", pytest.param(PREVIOUS, id="last")])
 def test_requests_reach_their_member_and_pass_a_frozen_one(tmp_path: pathlib.Path, release: str) -> None:
     if why := why_not_possible():
         pytest.skip(why)

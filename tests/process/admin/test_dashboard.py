@@ -17,6 +17,7 @@ pytestmark = pytest.mark.process
 SCRIPT = "<script>document.title='hit'</script><img src=x onerror=document.title='hit'>"
 
 
+@pytest.mark.full
 def test_an_operator_sees_the_cluster_changes_it_and_notices_failures(tmp_path, stack):
     browser = stack.enter_context(chromium(tmp_path / "profile"))
     servers = start_healthy(make_servers(tmp_path, *CALM), stack)

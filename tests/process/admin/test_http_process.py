@@ -17,7 +17,7 @@ from tests.support.processes import DEADLINE_S, TWISTD, free_ports, run, started
 from tests.support.real_servers import Server
 from tests.support.systems import needs_linux
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TOKEN = "0123456789-abcdefghij"
 

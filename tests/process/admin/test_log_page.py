@@ -11,7 +11,7 @@ from tests.support.observed import CALM, chromium, make_servers, start_healthy
 from tests.support.processes import ask, wait_until
 from txraft.client import connect
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 BANK = """
 from txraft import Machine, command

@@ -10,7 +10,7 @@ from tests.support.processes import RAFTCTL, run, wait_until
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_calls_are_found_in_the_history_and_at_another_member_if_that_is_damaged(tmp_path, stack):
     settings = ("state_machine=bank:Bank", "log_segment_bytes=16KiB", "snapshot_log_bytes=64KiB")
     server, *_ = deploy(tmp_path, stack, settings=settings)

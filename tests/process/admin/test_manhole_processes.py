@@ -31,7 +31,7 @@ from tests.support.telnet import TelnetClient
 from txraft.admin.manhole.passwords import write_password
 from txraft.admin.manhole.ssh import make_host_key, read_host_key
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 USER, PASSWORD = "alice", "correct horse battery"
 
@@ -209,7 +209,6 @@ class TestSsh:
             assert "'leaderleader'" in shown and f"{server.server_id}  leader" in shown, result
             assert self.ssh(server, "node.raft").returncode == 1, "without a terminal, only commands run"
 
-    @pytest.mark.long
     @pytest.mark.parametrize("client", ["ssh", "telnet"])
     def test_tmux_shows_the_line_that_runs(self, server: Server, client: str) -> None:
         if not (shutil.which("tmux") and shutil.which(client)):

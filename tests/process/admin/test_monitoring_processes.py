@@ -22,7 +22,7 @@ from tests.support.processes import ROOT, ask, connected, free_ports, started, w
 from txraft.admin.cli.certs import write_certificates
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 MACHINE = """
 import os
@@ -115,7 +115,6 @@ def test_a_dead_server_then_a_lost_majority_then_no_answer(browser, tmp_path, st
     assert (unknown.returncode, unknown.stdout.partition(":")[0]) == (3, "Unknown")
 
 
-@pytest.mark.soak
 def test_a_frozen_server(browser, tmp_path, stack):
     _, frozen, asked = start_healthy(make_servers(tmp_path, *CALM), stack)
     frozen.process.send_signal(signal.SIGSTOP)
@@ -128,7 +127,6 @@ def test_a_frozen_server(browser, tmp_path, stack):
     browser.shows("#state", "Healthy")
 
 
-@pytest.mark.soak
 def test_a_wiped_disk(browser, tmp_path, stack):
     _, wiped, asked = start_healthy(make_servers(tmp_path, *CALM), stack)
     wiped.kill()
@@ -139,7 +137,6 @@ def test_a_wiped_disk(browser, tmp_path, stack):
     )
 
 
-@pytest.mark.soak
 def test_a_server_that_stops_by_itself(browser, tmp_path, stack):
     (tmp_path / "sitecustomize.py").write_text(FAILING_DISK)
     servers = make_servers(tmp_path, *CALM)
@@ -151,7 +148,6 @@ def test_a_server_that_stops_by_itself(browser, tmp_path, stack):
     assert_told(browser, asked, "Degraded", f"({victim.id}, stopped by itself", "Input/output error", marked=[victim])
 
 
-@pytest.mark.soak
 def test_a_store_near_its_limit(browser, tmp_path, stack):
     leader, asked, _ = start_healthy(make_servers(tmp_path, *CALM, "kv_max_state_bytes=1MiB"), stack)
     for number in range(18):
@@ -198,7 +194,6 @@ def test_a_full_disk(browser, tmp_path, stack):
     assert get(full.metrics_port, "/readyz")[0] == 503
 
 
-@pytest.mark.soak
 def test_snapshots_that_fail(browser, tmp_path, stack):
     _, victim, asked = start_healthy(make_servers(tmp_path, *CALM), stack)
     snapshots = victim.directory / "raft-data/snapshots"
@@ -216,7 +211,6 @@ def test_a_diverged_replica(browser, tmp_path, stack):
     assert [get(server.metrics_port, "/readyz")[0] for server in (victim, asked)] == [503, 200]
 
 
-@pytest.mark.soak
 def test_times_that_do_not_fit_together(browser, tmp_path, stack):
     _, odd, asked = start_healthy(make_servers(tmp_path, *CALM), stack)
     odd.kill()
@@ -225,7 +219,6 @@ def test_times_that_do_not_fit_together(browser, tmp_path, stack):
     assert_told(browser, asked, "Degraded", f"{odd.id} sends a heartbeat every 900 ms", marked=[odd])
 
 
-@pytest.mark.soak
 def test_a_removed_server(browser, tmp_path, stack):
     leader, removed, _ = start_healthy(make_servers(tmp_path, *CALM), stack)
     browser.open(leader)

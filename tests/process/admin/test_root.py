@@ -13,7 +13,11 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, ask, free_ports, started, terminate, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.full,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user"),
+]
 
 UID, GID = 54321, 54322
 LOG_READER = (sys.executable, "-m", "txraft.admin.cli.log_reader")

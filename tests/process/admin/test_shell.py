@@ -13,7 +13,7 @@ import pytest
 from tests.support.observed import CALM, get, make_servers, start_healthy
 from tests.support.processes import DEADLINE_S, RAFTCTL, environment, run, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 BANK = """
 from dataclasses import dataclass
@@ -76,7 +76,6 @@ def test_call_show_and_log(tmp_path, stack):
     assert " command fill(20000) at 20" in server.raftctl("log").stdout
 
 
-@pytest.mark.soak
 def test_watch_outlives_its_server_and_ends_quietly(tmp_path, stack):
     leader, follower, _ = banks(tmp_path, stack, 3)
     watch = begin(stack, leader, "call", "balance", "ann", "--watch")
@@ -90,7 +89,6 @@ def test_watch_outlives_its_server_and_ends_quietly(tmp_path, stack):
     assert (watch.communicate(timeout=DEADLINE_S), watch.returncode) == ((b"", b""), 0)
 
 
-@pytest.mark.soak
 def test_large_state_is_consistent_and_has_a_bar_and_never_comes_out_in_part(tmp_path, stack):
     [server] = banks(tmp_path, stack, 1)
     for _ in range(3):

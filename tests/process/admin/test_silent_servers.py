@@ -11,7 +11,7 @@ import pytest
 from tests.support.processes import RAFTCTL, ask, free_ports, run, terminate, wait_until
 from tests.support.real_servers import start_all, three_servers
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 NAME_SERVER = """
 import socket, threading, time

@@ -22,7 +22,7 @@ from tests.support.processes import RAFTCTL, TWISTD, environment, free_ports, ru
 from tests.support.real_servers import Server, last_term_as_leader, three_servers
 from txraft.admin.cli.certs import write_certificates
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 ROOT = pathlib.Path(__file__).parents[3]
 BANK, SHOP = ROOT / "examples" / "bank", ROOT / "examples" / "shop"
@@ -75,7 +75,7 @@ def one_server(directory, machine, path, *settings, admin_port="off", prepare=la
     assert "Traceback" not in (directory / "output").read_text()
 
 
-@pytest.mark.parametrize(("count", "kills"), [(200, 1), pytest.param(2000, 10, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("count", "kills"), [(200, 1), (2000, 10)])
 def test_deposits_that_are_repeated_through_kills_of_the_leader_count_once_each(tmp_path, count, kills):
     servers = three_servers(tmp_path, "state_machine=bank:Bank", "snapshot_log_bytes=64KiB", port_key="api_port")
     numbers, answers, failures = iter(range(count)), {}, []
@@ -124,7 +124,7 @@ def test_deposits_that_are_repeated_through_kills_of_the_leader_count_once_each(
     assert failures
 
 
-@pytest.mark.parametrize("needs_certificate", [pytest.param(True, marks=pytest.mark.soak), False])
+@pytest.mark.parametrize("needs_certificate", [True, False])
 def test_an_embedded_server_has_the_tls_and_the_users_of_clients(tmp_path, needs_certificate):
     api_port, client_port, rpc_port, admin_port = free_ports(4)
     certs, server_id = tmp_path / "certs", f"127.0.0.1:{rpc_port}"
@@ -159,7 +159,6 @@ def test_an_embedded_server_has_the_tls_and_the_users_of_clients(tmp_path, needs
     asyncio.run(main())
 
 
-@pytest.mark.soak
 def test_a_restored_backup_has_the_keys(tmp_path):
     old, new, [admin_port] = tmp_path / "old", tmp_path / "new", free_ports(1)
 
@@ -177,7 +176,6 @@ def test_a_restored_backup_has_the_keys(tmp_path):
         assert [deposit(url, "two"), deposit(url, "one")] == [(200, 10), (200, 5)]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
@@ -195,7 +193,6 @@ def test_a_wrong_configuration_is_refused_with_its_line(tmp_path, settings, word
     assert f"raft.conf:{len(settings) + 1}" in done.stderr
 
 
-@pytest.mark.soak
 def test_a_port_in_use_is_reported_with_its_line(tmp_path):
     api_port, client_port, rpc_port = free_ports(3)
     lines = [f"api_port={api_port}", f"client_port={client_port}", f"rpc_port={rpc_port}", "http_server_port=off"]
@@ -205,7 +202,6 @@ def test_a_port_in_use_is_reported_with_its_line(tmp_path):
     assert f"raft.conf:1: Couldn't listen on 127.0.0.1:{api_port}" in done.stdout + done.stderr
 
 
-@pytest.mark.soak
 @pytest.mark.skipif(not shutil.which("schemathesis"), reason="needs the program schemathesis")
 @pytest.mark.parametrize(
     ("machine", "path", "settings"),
@@ -226,7 +222,6 @@ def test_schemathesis_finds_no_server_error_and_no_answer_outside_the_schema(tmp
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.soak
 @pytest.mark.skipif(
     not shutil.which("openapi-typescript"), reason="needs npm's openapi-typescript, openapi-fetch and typescript"
 )

@@ -12,9 +12,10 @@ from tests.support.balancer import ADDRESS, Balanced, manual_configuration, why_
 from tests.support.each_client import KINDS
 from tests.support.processes import DEADLINE_S
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 
+@pytest.mark.full
 def test_clients_need_only_the_balancer_when_it_closes_their_connections_and_the_leader_freezes(
     tmp_path, stack, monkeypatch
 ):

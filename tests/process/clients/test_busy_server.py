@@ -15,7 +15,7 @@ from tests.support.sleepy_mill import Mill
 from txraft.client import Remote, connect
 from txraft.errors import OutcomeUnknown, Unavailable
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SOURCE = pathlib.Path(sleepy_mill.__file__).read_text()
 
@@ -33,7 +33,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.long
 def test_threads_and_helpers_learn_that_their_late_commands_did_nothing(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1, SOURCE, ("state_machine=bank:Mill",))
     address = f"127.0.0.1:{server.client_port}"
@@ -57,8 +56,7 @@ def test_threads_and_helpers_learn_that_their_late_commands_did_nothing(tmp_path
     assert done.isdisjoint(number for number, error in enumerate(errors) if isinstance(error, Unavailable))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("old_side", ["client", pytest.param("server", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("old_side", ["client", "server"])
 def test_with_the_previous_release_on_either_side_a_withdrawn_command_does_nothing(tmp_path, stack, old_side):
     def prepare(server):
         # Python finds a package in the current directory first.

@@ -20,7 +20,7 @@ from tests.support.real_servers import Server, last_term_as_leader, three_server
 from txraft.client import AsyncClient, DeferredClient, connect
 from txraft.errors import Unavailable
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 WORKERS, CALLS = 20, 50
 
@@ -136,7 +136,6 @@ with connect(Bank, sys.argv[1], timeout=60) as bank:
 """
 
 
-@pytest.mark.long
 def test_no_deposit_fails_or_counts_twice_although_servers_are_killed(
     servers: list[Server], tmp_path: pathlib.Path, stack: contextlib.ExitStack
 ) -> None:

@@ -14,7 +14,7 @@ import redis
 from tests.support.processes import DEADLINE_S
 from tests.support.real_servers import start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.alone]
+pytestmark = [pytest.mark.process, pytest.mark.alone]
 
 KEYS = 200_000
 VALUE = b"x" * 500_000
@@ -32,6 +32,7 @@ def write_before_reading(port: int, count: int) -> int:
             return len(re.findall(rb"\$5\r\nvalue\r\n", replies.read()))
 
 
+@pytest.mark.full
 def test_demanding_requests_do_not_depose_the_leader(tmp_path: pathlib.Path) -> None:
     servers = three_servers(tmp_path)
     with contextlib.ExitStack() as stack:

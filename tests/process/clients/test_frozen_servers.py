@@ -15,7 +15,7 @@ from tests.support.real_servers import last_term_as_leader, three_servers
 from txraft.client import connect, watch
 from txraft.client.connection import SILENCE_S
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 def addresses(servers):

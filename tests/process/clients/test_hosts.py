@@ -16,8 +16,7 @@ import pytest
 from tests.support.processes import ROOT, environment, free_ports, run, wait_until
 from txraft.admin.cli.certs import write_certificates
 
-pytestmark = pytest.mark.process
-long = pytest.mark.long
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SERVER = """
 import asyncio, txraft
@@ -162,9 +161,7 @@ def module(name):
     return sys.executable, "-m", name
 
 
-@pytest.mark.parametrize(
-    "options", ["", pytest.param("--threads 2", marks=long), pytest.param("--lazy-apps", marks=long)]
-)
+@pytest.mark.parametrize("options", ["", "--threads 2", "--lazy-apps"])
 def test_the_workers_of_uwsgi_lose_no_deposit(site, options):
     uwsgi = pathlib.Path(sys.executable).with_name("uwsgi")
     if not uwsgi.exists():
@@ -175,7 +172,6 @@ def test_the_workers_of_uwsgi_lose_no_deposit(site, options):
     site.deposit_everywhere(workers=3)
 
 
-@long
 @pytest.mark.parametrize("preload", [(), ("--preload",)])
 @pytest.mark.parametrize("worker", ["sync", "gthread --threads 4", "gevent"])
 def test_the_workers_of_gunicorn_lose_no_deposit(site, worker, preload):
@@ -194,7 +190,6 @@ def gunicorn_with_uvicorn(site, *options):
     return site.start(*module("gunicorn"), *line.split(), *options)
 
 
-@long
 @pytest.mark.parametrize("host", ["uvicorn", "gunicorn", "gunicorn --preload"])
 def test_workers_share_one_server_and_one_takes_over(site, host):
     if host == "uvicorn":
@@ -210,7 +205,6 @@ def test_workers_share_one_server_and_one_takes_over(site, host):
     assert site.get()[0] == balance + 1
 
 
-@long
 def test_the_new_worker_serves_while_the_old_one_finishes_a_request(site):
     master = gunicorn_with_uvicorn(site)
     balance, old = site.deposit_everywhere(workers=1), site.owner()
@@ -285,7 +279,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("way", ["fork", pytest.param("spawn", marks=long), pytest.param("forkserver", marks=long)])
+@pytest.mark.parametrize("way", ["fork", "spawn", "forkserver"])
 def test_a_pool_uses_a_client_and_passes_on_its_errors(site, way):
     site.start(sys.executable, "server.py")
     (site.directory / "pool.py").write_text(POOL)

@@ -21,8 +21,6 @@ from txraft.client import connect, stale, watch
 from txraft.storage.backup_file import open_backup
 from txraft.typed.replica.chunks import heads
 
-pytestmark = pytest.mark.long
-
 SOURCE = pathlib.Path(logins.__file__).read_text()
 SETTINGS = "state_machine=bank:Logins", "min_election_timeout=1000", "max_election_timeout=2000", "check_percent=0"
 EXPIRED = "FROM logins WHERE expires < unixepoch('now', 'subsec')"
@@ -47,6 +45,7 @@ def last_index(server):
     return json.loads(server.get("/v1/log?count=1")[1])["last_index"]
 
 
+@pytest.mark.gate
 def test_a_token_expires_on_three_servers_that_nobody_writes_to(tmp_path, stack):
     api_ports = {}
 
@@ -77,6 +76,7 @@ def test_a_token_expires_on_three_servers_that_nobody_writes_to(tmp_path, stack)
     assert max(map(last_index, servers)) == before
 
 
+@pytest.mark.full
 def test_a_watch_of_the_clock_waits_for_a_change(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1, SOURCE, SETTINGS)
     client, stamps = stack.enter_context(client_of(server)), []
@@ -94,6 +94,7 @@ def test_a_watch_of_the_clock_waits_for_a_change(tmp_path, stack):
     assert not thread.is_alive() and len(stamps) <= 3
 
 
+@pytest.mark.full
 def test_a_new_watch_doesnt_get_the_time_of_an_earlier_one(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1, SOURCE, SETTINGS)
     client = stack.enter_context(client_of(server))
@@ -102,6 +103,7 @@ def test_a_new_watch_doesnt_get_the_time_of_an_earlier_one(tmp_path, stack):
     assert next(iter(watch(client.stamp))) > first
 
 
+@pytest.mark.full
 def test_a_restart_doesnt_stop_the_time_of_day(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1, SOURCE, SETTINGS)
     with client_of(server) as client:
@@ -116,6 +118,7 @@ def test_a_restart_doesnt_stop_the_time_of_day(tmp_path, stack):
         wait_until(lambda: client.stamp() > restarted + 1 and time.time() - client.stamp() < 0.5, "the present")
 
 
+@pytest.mark.full
 def test_the_secret_stays_in_the_data_and_survives_replays_and_restores(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1, SOURCE, SETTINGS[:-1])
     with client_of(server) as client:

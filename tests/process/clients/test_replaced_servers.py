@@ -21,7 +21,7 @@ from txraft.client import AsyncClient, DeferredClient, connect
 from txraft.client.connection import CHECK_S
 from txraft.parts import Jobs, Locks
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 LEASE = timedelta(seconds=6)
 TIMEOUT_S = 10
@@ -161,6 +161,7 @@ def replace(cluster, old, stack):
     time.sleep(CHECK_S)  # A waiting client asks for the members this often.
 
 
+@pytest.mark.full
 def test_all_connections_of_a_client_follow_if_one_of_them_is_in_use(tmp_path, stack):
     cluster, is_replaced = Cluster(tmp_path, stack, RELEASE, 3), threading.Event()
     addresses = ",".join(f"127.0.0.1:{host.client_port}" for host in cluster.hosts)

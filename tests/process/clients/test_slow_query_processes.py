@@ -17,12 +17,11 @@ from tests.support.reports import ENDLESS, SLOW, Reports
 from txraft.client import AsyncClient, connect, stale
 from txraft.parts import DatabaseError
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SOURCE = pathlib.Path(reports.__file__).read_text()
 
 
-@pytest.mark.long
 def test_each_way_gets_the_answer_and_an_endless_query_delays_nothing(tmp_path):
     [api_port] = free_ports(1)
     with contextlib.ExitStack() as stack:
@@ -59,7 +58,6 @@ def test_each_way_gets_the_answer_and_an_endless_query_delays_nothing(tmp_path):
         wait_until(lambda: all(map(is_gone, orphans)), "the children have noticed")
 
 
-@pytest.mark.long
 def test_http_clients_that_have_left_delay_nobody(tmp_path, stack):
     [api_port] = free_ports(1)
     lines = ("state_machine=bank:Reports", f"api_port={api_port}", "query_timeout=10min")

@@ -18,7 +18,7 @@ from txraft import Machine, command, query
 from txraft.client import connect, watch
 from txraft.parts import Jobs, Locks
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SOURCE = """\
 import os

@@ -28,6 +28,7 @@ class Flags(Machine):
         return bool(self.db.execute("SELECT 1 FROM flags WHERE name = ?", (name,)))
 
 
+@pytest.mark.full
 def test_the_last_server_answers_its_program_other_threads_and_new_clients(tmp_path):
     ports = free_ports(6)
     settings = {"servers": ",".join(f"127.0.0.1:{port}" for port in ports[:3]), "http_server_port": None}

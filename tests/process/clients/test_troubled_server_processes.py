@@ -17,7 +17,7 @@ from tests.support.processes import DEADLINE_S, connected, free_ports, wait_unti
 from txraft import Machine, command, query
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 CALM = ("min_election_timeout=500", "max_election_timeout=1000", "forward_timeout=3000")
 """On a busy host, shorter timeouts would cause elections of their own."""

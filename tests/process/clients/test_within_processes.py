@@ -26,6 +26,7 @@ def serve(directory, size, timeout):
     return txraft.serve(Bank, servers=servers, timeout=timeout, **settings), f"127.0.0.1:{client_port}"
 
 
+@pytest.mark.full
 def test_a_call_may_take_longer_than_the_timeout_of_any_client(tmp_path, monkeypatch):
     monkeypatch.setattr("txraft.client.blocking_connection.LOST_S", 0)
     serving, address = serve(tmp_path, 1, TOO_SHORT_S)
@@ -47,6 +48,7 @@ def test_a_call_may_take_longer_than_the_timeout_of_any_client(tmp_path, monkeyp
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_a_plain_with_waits_for_the_calls_own_timeout(tmp_path):
     serving, _ = serve(tmp_path, 3, TOO_SHORT_S)
     with serving as server:

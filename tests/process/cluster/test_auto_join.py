@@ -8,7 +8,7 @@ from tests.support.joining import Servers
 from tests.support.processes import RAFTCTL, run
 from tests.support.releases import PREVIOUS, check_out, server_command
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def servers(tmp_path):
         yield Servers(tmp_path, stack)
 
 
-@pytest.mark.parametrize("has_tls", [True, pytest.param(False, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("has_tls", [True, False])
 def test_a_new_and_a_wiped_server_become_voters(servers, has_tls):
     if has_tls:
         run([*RAFTCTL, "certs", *servers.ids], servers.path).check_returncode()
@@ -34,7 +34,6 @@ def test_a_new_and_a_wiped_server_become_voters(servers, has_tls):
     assert "cluster_name isn't 'staging'" in servers.raftctl(4, "health")
 
 
-@pytest.mark.soak
 def test_a_server_joins_whichever_release_leads(servers, tmp_path_factory):
     old = server_command(check_out(PREVIOUS, tmp_path_factory.mktemp("old")))
     timeouts = "min_election_timeout=1000", "max_election_timeout=2000"
@@ -51,7 +50,6 @@ def test_a_server_joins_whichever_release_leads(servers, tmp_path_factory):
     servers.logs(1, "was replaced in the last ten minutes")
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("has_tls", [True, False])
 def test_the_advice_of_remove_keeps_a_wiped_server_out(servers, has_tls):
     if has_tls:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.real_servers import Server, Writer, assert_all_is_there, leader_of, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 SITECUSTOMIZE = """
 import pathlib
@@ -23,6 +23,7 @@ time.time_ns = lambda: real_time_ns() + 10**9 * int(offset.read_text())
 """Python imports this first. The time of day is then as many seconds off as the file says."""
 
 
+@pytest.mark.full
 def test_a_new_leader_is_elected_after_each_step_of_all_clocks(
     tmp_path: pathlib.Path, stack: contextlib.ExitStack
 ) -> None:

@@ -11,7 +11,7 @@ from tests.support.hosts import Hosts, why_not_possible
 from tests.support.processes import wait_until
 from tests.support.sleepers import Sleepers, repeating
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 LINES = {
     "thin": {"round_trip_ms": 30, "mbit": 10},
@@ -60,7 +60,6 @@ def test_a_message_that_takes_longer_than_the_election_timeout_disturbs_nothing(
     assert cluster.terms() == terms
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("line", "congestion", "tls", "through"),
     [
@@ -81,7 +80,6 @@ def test_four_clients_with_large_commands_need_no_tuning(tmp_path, stack, line, 
     assert cluster.terms() == terms
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("line", "congestion", "tls"), [("thin", "cubic", True), ("thin", "bbr", False), ("long", "cubic", True)]
 )
@@ -102,7 +100,7 @@ def test_a_snapshot_for_a_new_member_and_a_backup_disturb_nothing(tmp_path, stac
     assert_healthy(cluster, line)
 
 
-@pytest.mark.parametrize("tls", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("tls", [False, True])
 def test_servers_on_three_continents_are_healthy_and_replace_their_leader(tmp_path, stack, tls):
     cluster = start(tmp_path, stack, "long", None, tls)
     terms, client = cluster.terms(), cluster.client()
@@ -113,7 +111,6 @@ def test_servers_on_three_continents_are_healthy_and_replace_their_leader(tmp_pa
     assert client.run(0) == 2
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("round_trip_ms", [320, 600])
 def test_a_near_cluster_adds_its_first_distant_voter(tmp_path, stack, round_trip_ms):
     if reason := why_not_possible():

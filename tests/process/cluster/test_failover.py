@@ -9,7 +9,7 @@ import pytest
 from tests.support.processes import wait_until
 from tests.support.sleepers import Server, Sleepers, leader_of, repeating
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 # On a busy host, shorter timeouts would cause elections of their own.
 TIMEOUTS = ("min_election_timeout=700", "max_election_timeout=1200")
@@ -17,14 +17,10 @@ USUAL_S = 6
 """Enough for an election on a busy host. Patience for a command of 5 s would take 10 s."""
 
 
-def soak(*values):
-    return pytest.param(*values, marks=pytest.mark.soak)
-
-
-with_and_without_tls = pytest.mark.parametrize("tls", [False, soak(True)])
+with_and_without_tls = pytest.mark.parametrize("tls", [False, True])
 # A crash ends all patience, so the frozen leader is the harder case.
 for_each_failure = pytest.mark.parametrize(
-    ("fail", "tls"), [(Server.freeze, False), soak(Server.freeze, True), soak(Server.kill, False)]
+    ("fail", "tls"), [(Server.freeze, False), (Server.freeze, True), (Server.kill, False)]
 )
 
 
@@ -38,7 +34,7 @@ def seconds_until_write(servers):
     return seconds_for(lambda: wait_until(lambda: leader_of(servers).attempt("run", seconds=0)[0] == 200, "a write"))
 
 
-@pytest.mark.parametrize(("host", "tls"), [("localhost", False), soak("127.0.0.1", False), soak("127.0.0.1", True)])
+@pytest.mark.parametrize(("host", "tls"), [("localhost", False), ("127.0.0.1", False), ("127.0.0.1", True)])
 def test_a_frozen_leader_is_replaced_after_the_timeout_and_a_killed_one_at_once(tmp_path, stack, host, tls):
     cluster = Sleepers(tmp_path, stack, "min_election_timeout=3000", "max_election_timeout=3500", host=host, tls=tls)
     leader, *followers = cluster.by_role()
@@ -66,7 +62,6 @@ def test_followers_that_were_much_slower_than_their_leader_do_not_wait_for_it(tm
     assert seconds_until_write(cluster.servers) < USUAL_S
 
 
-@pytest.mark.soak
 @for_each_failure
 @pytest.mark.parametrize("commands_s", [(5,), (2, 2, 2)], ids=["one", "several"])
 def test_a_replay_of_slow_commands_does_not_delay_the_failover(tmp_path, stack, fail, tls, commands_s):
@@ -97,7 +92,6 @@ def test_a_pause_of_a_follower_in_a_command_does_not_delay_the_failover(tmp_path
     assert seconds_until_write([paused, other]) < USUAL_S
 
 
-@pytest.mark.soak
 @for_each_failure
 def test_a_slow_command_among_others_does_not_delay_a_later_failover(tmp_path, stack, fail, tls):
     cluster = Sleepers(tmp_path, stack, *TIMEOUTS, tls=tls)
@@ -111,7 +105,6 @@ def test_a_slow_command_among_others_does_not_delay_a_later_failover(tmp_path, s
         assert seconds_until_write(followers) < USUAL_S
 
 
-@pytest.mark.soak
 def test_a_follower_that_starts_during_slow_commands_does_not_take_them_for_distance(tmp_path, stack):
     cluster = Sleepers(tmp_path, stack, *TIMEOUTS)
     (_, restarted, _), client = cluster.by_role(), cluster.client()

@@ -16,8 +16,7 @@ from tests.support.real_servers import Server, leader_of
 from txraft.client import connect
 from txraft.errors import Unavailable
 
-pytestmark = pytest.mark.process
-long, soak = pytest.mark.long, pytest.mark.soak
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 BANK = "state_machine=tests.support.client_bank:Bank"
 
@@ -94,7 +93,7 @@ def are_empty(servers):
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [(1, 2), pytest.param(3, 1, marks=long), *(pytest.param(*each, marks=soak) for each in [(3, 2), (1, 4), (2, 3)])],
+    [(1, 2), (3, 1), (3, 2), (1, 4), (2, 3)],
 )
 def test_servers_that_a_longer_list_names_wait_and_can_be_added(machines, old, new):
     everybody = machines(old + new)
@@ -112,8 +111,7 @@ def test_servers_that_a_longer_list_names_wait_and_can_be_added(machines, old, n
     have_it(everybody)
 
 
-@long
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
+@pytest.mark.parametrize("size", [3, 5])
 def test_a_wiped_server_and_those_that_were_away_elect_no_leader_without_the_acknowledged_write(machines, size):
     everybody = machines(size)
     (wiped, *holders), away = everybody[: size // 2 + 1], everybody[size // 2 + 1 :]
@@ -138,8 +136,7 @@ def test_a_wiped_server_and_those_that_were_away_elect_no_leader_without_the_ack
     have_it(everybody)
 
 
-@long
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
+@pytest.mark.parametrize("size", [3, 5])
 def test_a_wiped_majority_waits_and_is_added_after_a_recovery(machines, size):
     *wiped, last = everybody = machines(size)
     start(everybody, everybody)
@@ -167,7 +164,7 @@ def recover(server):
     assert done.returncode == 0 and "Done" in done.stdout, done
 
 
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
+@pytest.mark.parametrize("size", [3, 5])
 def test_why_names_a_missing_server_and_bootstrap_leaves_it_out(machines, size):
     *early, late = everybody = machines(size)
     start(early, everybody)
@@ -200,8 +197,7 @@ def resume(servers):
         server.process.send_signal(signal.SIGCONT)
 
 
-@long
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
+@pytest.mark.parametrize("size", [3, 5])
 def test_a_list_of_one_that_has_lost_its_disk_stops_when_its_cluster_reaches_it(machines, size):
     first, others = grown_from_one(machines, size)
     start([first], [first])
@@ -225,8 +221,6 @@ def test_a_list_of_one_that_has_lost_its_disk_stops_when_its_cluster_reaches_it(
     have_it([first, *others])
 
 
-@long
-@pytest.mark.soak
 def test_a_restored_server_goes_on_when_its_old_cluster_reaches_it(machines):
     first, others = grown_from_one(machines, 3)
     first.configure([first, *others])
@@ -237,8 +231,6 @@ def test_a_restored_server_goes_on_when_its_old_cluster_reaches_it(machines):
     have_it([first])
 
 
-@long
-@pytest.mark.soak
 def test_servers_that_were_all_restored_say_that_they_are_separate_clusters(machines):
     first, second = both = machines(2)
     start([first], [first])
@@ -259,7 +251,6 @@ def test_servers_that_were_all_restored_say_that_they_are_separate_clusters(mach
     have_it(both)
 
 
-@long
 def test_a_recovery_keeps_the_data_of_a_second_cluster_of_one(machines):
     first, others = grown_from_one(machines, 3)
     start([first], [first])
@@ -271,7 +262,6 @@ def test_a_recovery_keeps_the_data_of_a_second_cluster_of_one(machines):
     wait_until(lambda: ask(first.client_port, "get key") == "OK wanted", "the value")
 
 
-@long
 def test_a_client_does_not_move_to_another_cluster_at_an_address_that_it_has_learned(machines):
     given, learned, foreign = machines(3)
     start([given, learned], [given, learned], BANK)
@@ -289,7 +279,6 @@ def test_a_client_does_not_move_to_another_cluster_at_an_address_that_it_has_lea
         assert bank.balance("ann") == 5
 
 
-@long
 def test_a_removed_server_may_begin_a_new_cluster_at_its_address(machines):
     *others, removed = everybody = machines(3)
     start(everybody, everybody)
@@ -320,7 +309,6 @@ Log.merge = die
 """
 
 
-@long
 def test_a_server_that_dies_just_before_it_writes_entry_1_elects_a_leader_after_its_restart(machines):
     first, second, _ = everybody = machines(3)
     hook = second.directory / "sitecustomize.py"

@@ -18,7 +18,7 @@ from tests.support.growing import Cluster, ids, server_id, succeeded
 from tests.support.processes import RAFTCTL, free_ports, run, started, wait_until
 from tests.support.real_servers import Server, Writer, assert_all_is_there
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 # On a busy machine, a follower can stall for longer than the default timeouts. Such elections would spoil the count.
 
@@ -29,7 +29,6 @@ def cluster(tmp_path: pathlib.Path) -> Iterator[Cluster]:
         yield Cluster(tmp_path, stack)
 
 
-@pytest.mark.soak
 def test_every_change_keeps_all_writes_of_a_client(cluster: Cluster) -> None:
     """M07, M13, M20. Each step says how many elections it may cost, which is counted in terms."""
     a, b, c = cluster.start(is_first=True), cluster.start(), cluster.start()
@@ -90,7 +89,6 @@ def test_a_dry_run_names_unreachable_servers_and_changes_nothing(cluster: Cluste
     assert (cluster.voters(a), cluster.status(a)["last_index"]) == (ids(a), before)
 
 
-@pytest.mark.long
 def test_a_failed_change_is_exit_status_1_and_changes_nothing(cluster: Cluster, tmp_path: pathlib.Path) -> None:
     a = cluster.start(is_first=True, timings=())
     wait_until(lambda: a.is_leader, "the first server leads")
@@ -121,7 +119,6 @@ def test_an_interrupted_change_may_still_happen(cluster: Cluster, tmp_path: path
     ]
 
 
-@pytest.mark.soak
 def test_the_first_server_of_a_grown_cluster_says_which_list_to_write(cluster: Cluster) -> None:
     first, second = cluster.start(is_first=True), cluster.start()
     wait_until(lambda: first.is_leader, "the first server leads")

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, environment, free_ports, started, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 STUCK = """
 import itertools, multiprocessing, os, pathlib, re, sqlite3, time
@@ -152,7 +152,6 @@ def server(tmp_path, stack):
     return Server(tmp_path, stack, port)
 
 
-@pytest.mark.long
 def test_an_endless_command_is_named_at_each_start_and_can_be_stopped_and_skipped(server):
     server.start()
     client = server.send("c.add(20), c.run('loop')")
@@ -169,7 +168,7 @@ def test_an_endless_command_is_named_at_each_start_and_can_be_stopped_and_skippe
     assert server.send("c.add(1) == 21 or exit(3)").wait(DEADLINE_S) == 0
 
 
-@pytest.mark.parametrize("how", ["regex", pytest.param("sql", marks=pytest.mark.long)])
+@pytest.mark.parametrize("how", ["regex", "sql"])
 def test_a_command_that_hangs_in_c_is_named_and_can_be_stopped(server, how):
     server.start()
     server.send(f"c.run({how!r})")
@@ -177,14 +176,12 @@ def test_a_command_that_hangs_in_c_is_named_and_can_be_stopped(server, how):
     server.ends_like_a_crash()
 
 
-@pytest.mark.soak
 def test_c_code_that_never_lets_python_run_has_its_line_on_stderr(server):
     server.start()
     server.send("c.run('deaf')")
     server.says(rf'stuck.py", line {line("deaf")} in run')
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("call", "title", "mark"), [("run('timer')", r"wake at entry \d+", "timer"), ("look()", "look", "query")]
 )
@@ -196,7 +193,6 @@ def test_a_timer_or_a_query_is_named_without_the_advice_to_skip_an_entry(server,
     assert "--skip-failing" not in server.output
 
 
-@pytest.mark.long
 def test_a_stop_waits_for_a_slow_command_and_a_suspension_does_not_count(server):
     (server.directory / "stuck.py").write_text(f"{STUCK}\nhangs.STOP_S = 3.0\n")
     server.start()
@@ -231,7 +227,6 @@ def test_further_signals_during_a_stop_are_quiet(server):
     assert os.listdir(server.directory / "raft-data" / "snapshots")
 
 
-@pytest.mark.soak
 def test_a_signal_for_a_forked_child_is_no_stop(server):
     (server.directory / "stuck.py").write_text(f"{STUCK}\nhangs.REPEAT_S = 1.0\n")
     server.start()
@@ -240,7 +235,6 @@ def test_a_signal_for_a_forked_child_is_no_stop(server):
     assert "shutdown is waiting" not in server.output
 
 
-@pytest.mark.long
 def test_an_embedded_server_names_the_call_and_never_ends_its_program(server):
     server.start([sys.executable, "-c", EMBEDDED])
     server.says(rf"Stuck.run at entry \d+ has run .*stuck.py:{line('loop')} in run.*kill -9")

@@ -58,7 +58,8 @@ def fork(servers: list[Server], stack: contextlib.ExitStack, is_paused: bool) ->
     return a, b, c
 
 
-@pytest.mark.parametrize("is_paused", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["paused", "killed"])
+@pytest.mark.full
+@pytest.mark.parametrize("is_paused", [True, False], ids=["paused", "killed"])
 def test_a_server_with_another_history_stops_and_keeps_its_files(tmp_path, is_paused):
     servers = three_servers(tmp_path)
     with contextlib.ExitStack() as stack:

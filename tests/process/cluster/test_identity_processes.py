@@ -14,7 +14,7 @@ from tests.support.growing import TIMINGS, Cluster, ids, server_id, succeeded
 from tests.support.processes import DEADLINE_S, RAFTCTL, ask, environment, free_ports, wait_until
 from tests.support.real_servers import Server
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 @pytest.fixture
@@ -54,7 +54,6 @@ def founders(cluster: Cluster) -> list[Server]:
     return [cluster.start(rpc_port=port, timings=(*TIMINGS, f"servers={servers}")) for port in ports]
 
 
-@pytest.mark.long
 def test_two_of_three_are_gone_and_the_third_goes_on_without_them(cluster: Cluster, tmp_path: pathlib.Path) -> None:
     a, b, c = founders(cluster)
     wait_until(lambda: any(server.is_leader for server in (a, b, c)), "a leader")
@@ -92,7 +91,6 @@ def test_two_of_three_are_gone_and_the_third_goes_on_without_them(cluster: Clust
     wait_until(lambda: b.has_on_disk(b"value19"), "it has got everything")
 
 
-@pytest.mark.long
 def test_a_wiped_founder_is_refused_by_servers_that_start_after_it_and_says_what_to_do(cluster: Cluster) -> None:
     """M10, M11."""
     a, b, c = founders(cluster)
@@ -119,7 +117,6 @@ def test_a_wiped_founder_is_refused_by_servers_that_start_after_it_and_says_what
     wait_until(lambda: c.has_on_disk(b"value2"), "it has got everything")
 
 
-@pytest.mark.soak
 def test_removed_founders_with_empty_disks_found_no_second_cluster_and_can_be_added(cluster: Cluster) -> None:
     """M16: their raft.conf still has `servers`."""
     a, b, c = founders(cluster)
@@ -147,7 +144,6 @@ def has_acknowledged_all(cluster: Cluster, leader: Server, follower: Server) -> 
     return bool(member["lag"] == 0 and member["link"] == "connected")
 
 
-@pytest.mark.long
 def test_an_old_copy_of_a_data_directory_stops_and_says_what_to_do(cluster: Cluster) -> None:
     """D22: as after a virtual machine was restored."""
     servers = founders(cluster)
@@ -174,7 +170,6 @@ def test_an_old_copy_of_a_data_directory_stops_and_says_what_to_do(cluster: Clus
     assert ask(leader.client_port, "get key").endswith("second")
 
 
-@pytest.mark.soak
 def test_a_member_that_has_moved_to_another_port_is_told_of_and_stays_the_member(cluster: Cluster) -> None:
     """M19."""
     a, b = cluster.start(is_first=True), cluster.start()

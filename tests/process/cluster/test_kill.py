@@ -52,6 +52,7 @@ def test_kill_9_of_the_leader_of_a_follower_and_of_all_loses_nothing_acknowledge
     assert_all_is_there(servers, expected)
 
 
+@pytest.mark.gate
 def test_a_plain_redis_client_of_a_follower_goes_on_after_kill_9_of_the_leader(servers):
     leader = leader_of(servers)
     follower = next(server for server in servers if server is not leader)
@@ -64,6 +65,7 @@ def test_a_plain_redis_client_of_a_follower_goes_on_after_kill_9_of_the_leader(s
         assert client.get("after") == b"2"
 
 
+@pytest.mark.gate
 def test_sigterm_of_the_leader_under_load_loses_nothing(servers, stack):
     """T13."""
     writer = Writer(servers)
@@ -77,6 +79,7 @@ def test_sigterm_of_the_leader_under_load_loses_nothing(servers, stack):
     assert_all_is_there(servers, writer.stop())
 
 
+@pytest.mark.gate
 def test_a_torn_tail_is_cut_at_the_start_and_logged(servers, stack):
     """D04: what a crash in the middle of a write leaves."""
     victim = next(server for server in servers if not server.is_leader)

@@ -94,17 +94,18 @@ def start_and_wait(engine, container):
     assert "trying again" in engine.log(container)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("settings", "port"),
     [
         ({"interface": LATE}, 29922),
         ({"interface": "vpn"}, 29922),
         ({"kv_interface": "vpn"}, 8877),
-        pytest.param({"kv_interface": LATE}, 8877, marks=pytest.mark.long),
-        pytest.param({"rpc_bind_ip": LATE}, 29922, marks=pytest.mark.long),
-        pytest.param({"metrics_bind_ip": LATE}, 29923, marks=pytest.mark.long),
-        pytest.param({"http_bind_ip": LATE, "admin_token_file": "/data/token"}, 29998, marks=pytest.mark.long),
-        pytest.param({"state_machine": "old_plugin:plugin"}, 7000, marks=pytest.mark.long),
+        ({"kv_interface": LATE}, 8877),
+        ({"rpc_bind_ip": LATE}, 29922),
+        ({"metrics_bind_ip": LATE}, 29923),
+        ({"http_bind_ip": LATE, "admin_token_file": "/data/token"}, 29998),
+        ({"state_machine": "old_plugin:plugin"}, 7000),
     ],
     ids=str,
 )
@@ -122,6 +123,7 @@ def test_a_server_waits_for_the_address_of_each_port(engine, settings, port):
     assert engine.log(container).count("trying again") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("program", "interface"),
     [(SERVE, LATE), (SERVE, "vpn"), (SERVICE, LATE)],
@@ -136,7 +138,7 @@ def test_an_embedded_server_waits(engine, program, interface):
     engine.wait_for_line(container, "balance 20")
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_server_waits_for_its_ipv4_address_if_ipv6_comes_first(engine):
     container = host(engine, interface="vpn")
     if engine.run(container, "sh", "-ec", f"{VPN_UP}; ip address add fd00::1/64 dev vpn nodad").returncode:
@@ -151,6 +153,7 @@ def test_a_server_waits_for_its_ipv4_address_if_ipv6_comes_first(engine):
     wait_until(lambda: engine.log(container).count(f"{LATE}:29922 for other servers") == 2, "the second start")
 
 
+@pytest.mark.full
 def test_a_running_reactor_is_not_blocked(engine):
     program = SERVICE.replace("    server = ", "    await deferLater(reactor, 0)\n    server = ")
     container = host(engine, program.replace("import react", "import deferLater, react"), interface=LATE)
@@ -158,6 +161,7 @@ def test_a_running_reactor_is_not_blocked(engine):
     assert f"{LATE} is not an address of this host" in done.stderr and "trying again" not in done.stderr
 
 
+@pytest.mark.full
 def test_the_server_gives_up_in_the_end_but_leaves_that_to_systemd(engine):
     impatient = f"from txraft.server import late_addresses; late_addresses.WAIT_S = 0; {TWISTD}"
     container = host(engine, impatient, interface=LATE)

@@ -13,7 +13,7 @@ from tests.support.processes import RAFTCTL, ask, connected, free_ports, leads, 
 from tests.support.real_servers import Writer, assert_all_is_there, last_term_as_leader, start_all, three_servers
 from txraft.node.leadership import STEADY_S
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SLOW_REPLAY = """
 import os, time

@@ -9,7 +9,7 @@ from tests.support.joining import Servers
 from tests.support.processes import DEADLINE_S, ENCRYPTION, RAFTCTL, ask, converse, free_ports, run, wait_until
 from tests.support.releases import PREVIOUS, check_out, server_command
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 SETTINGS = ("min_election_timeout=500", "max_election_timeout=1000", "log_keep_entries=0", "auto_join=yes")
 
@@ -171,7 +171,6 @@ def test_auto_join_finds_a_moved_leader_through_a_member_that_has_not_moved(serv
     servers.join(3, "all 4 voters are up")
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("old_side", ["leader", "new server"])
 def test_a_server_joins_a_moved_leader_of_the_other_release(servers, previous_release, old_side):
     how = {"leader": {}, "new server": {}} | {old_side: {"command": previous_release}}

@@ -13,7 +13,7 @@ import pytest
 from tests.support.processes import leads, wait_until
 from tests.support.real_servers import Writer, assert_all_is_there, start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 SERVERS_HOST = "127.0.0.2"
 """Where the servers listen. The others know them at 127.0.0.1, as behind NAT."""
@@ -73,6 +73,7 @@ def running(network: Network) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.full
 def test_a_cluster_goes_on_after_its_network_was_silent(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     """T3: no connection is closed, so the servers must replace them by themselves."""
     servers = three_servers(tmp_path, f"rpc_bind_ip={SERVERS_HOST}")

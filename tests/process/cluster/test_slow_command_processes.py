@@ -10,7 +10,7 @@ import pytest
 from tests.support.deployed import deploy
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 NIGHTLY = """
 import ctypes, txraft
@@ -32,6 +32,7 @@ def statuses(servers):
     return [json.loads(server.get("/v1/status")[1]) for server in servers]
 
 
+@pytest.mark.full
 def test_a_slow_command_leaves_the_leader_in_place_wherever_it_is_sent(tmp_path):
     with contextlib.ExitStack() as stack:
         servers = deploy(tmp_path, stack, source=NIGHTLY, settings=SETTINGS)

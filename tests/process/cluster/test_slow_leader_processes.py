@@ -9,7 +9,7 @@ import pytest
 from tests.support.processes import ask, wait_until
 from tests.support.real_servers import start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 SLOW_SYNCS = """
 import os, time
@@ -23,6 +23,7 @@ os.fdatasync = fdatasync
 """
 
 
+@pytest.mark.full
 def test_a_leader_whose_syncs_are_slow_is_replaced_and_no_write_fails(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(SLOW_SYNCS)
     # On a busy machine, shorter timeouts would cause elections of their own.

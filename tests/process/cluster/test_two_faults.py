@@ -11,7 +11,7 @@ import pytest
 from tests.support.observed import CALM, make_servers, start_healthy
 from tests.support.processes import RAFTCTL, ask, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 WAIT = "must wait until the cluster accepts writes again"
 

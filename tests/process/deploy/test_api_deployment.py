@@ -11,7 +11,7 @@ import pytest
 from tests.support.deployed import LIMITED, deploy, stop
 from tests.support.processes import DEADLINE_S, free_ports, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = pytest.mark.process
 
 
 def deposit(port, account, amount):
@@ -51,6 +51,7 @@ class Callers:
             thread.join(DEADLINE_S)
 
 
+@pytest.mark.full
 def test_each_ready_server_gets_each_call_answered_during_a_rollout(tmp_path, stack):
     """The old servers have no `api_port`, so only standbys take calls until the switch."""
     ready, callers = [], None

@@ -13,7 +13,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, run, wait_until
 from txraft.client import connect
 from txraft.errors import UpgradePending
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 SETTINGS = "state_machine=bank:Shop", "min_election_timeout=1000", "max_election_timeout=2000"
 
@@ -94,7 +94,6 @@ def roll(servers, source):
         server.wait_until_ready()
 
 
-@pytest.mark.soak
 def test_a_column_and_an_index_need_only_a_version(tmp_path, stack, load):
     servers = deploy(tmp_path, stack, source=TABLES, settings=SETTINGS)
     shop, first = client(stack, load("shop_1", TABLES), servers), servers[0]
@@ -119,7 +118,6 @@ def test_a_column_and_an_index_need_only_a_version(tmp_path, stack, load):
     assert backup.run("SELECT * FROM orders") == [("tea", "new")]
 
 
-@pytest.mark.soak
 def test_a_random_default_is_refused_only_while_its_field_is_new(tmp_path, stack, load):
     servers = deploy(tmp_path, stack, source=RECORDS, settings=SETTINGS)
     shop, first = client(stack, load("shop_1", RECORDS), servers), servers[0]
@@ -158,7 +156,6 @@ def test_a_migration_that_will_not_run_is_named(tmp_path, stack, load):
     assert "won't run" not in check_config(server, new)[1]
 
 
-@pytest.mark.soak
 def test_clients_and_workers_never_mix_up_a_renumbered_enum(tmp_path, stack, load):
     source = renumbered.new_source(renumbered.SWAPPED, "bank_v1")
     old, new = load("bank_v1", renumbered.OLD), load("bank", source)

@@ -7,9 +7,10 @@ import pytest
 from tests.support.rollouts import KEPT
 from tests.support.slow_switches import SlowSwitch
 
-pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 
+@pytest.mark.gate
 def test_queries_go_on_during_the_copy_and_commands_wait_for_the_new_code(tmp_path, stack):
     cluster = SlowSwitch(tmp_path, stack)
     cluster.switch_under_calls()
@@ -32,6 +33,7 @@ def assert_verified_backups(cluster, host, path):
         path.unlink()
 
 
+@pytest.mark.full
 def test_backups_of_the_moments_around_the_copy_are_verified_at_once_and_later(tmp_path, stack):
     cluster = SlowSwitch(tmp_path, stack)
     cluster.last.stop()

@@ -14,7 +14,7 @@ from tests.support.deployed import LIMITED, OLD, VERSION_2, balance, client_of, 
 from tests.support.observed import CALM, chromium
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, environment, run, started, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 RENAMED = OLD.replace("balances", "cents") + "\n    version = 2\n"
 """No server accepts it without a migration."""
@@ -38,7 +38,6 @@ def files_of(server):
     return {path: path.read_bytes() for path in (server.directory / "raft-data").rglob("*") if path.is_file()}
 
 
-@pytest.mark.long
 def test_check_config_refuses_a_class_that_does_not_fit_the_log_or_the_snapshot(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
@@ -59,9 +58,8 @@ def test_check_config_refuses_a_class_that_does_not_fit_the_log_or_the_snapshot(
             assert files_of(server) == before
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("place", ["log", pytest.param("snapshot", marks=pytest.mark.soak), "migration"])
-@pytest.mark.parametrize("is_embedded", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["twistd", "embedded"])
+@pytest.mark.parametrize("place", ["log", "snapshot", "migration"])
+@pytest.mark.parametrize("is_embedded", [False, True], ids=["twistd", "embedded"])
 def test_no_start_blames_an_entry_for_a_refused_class(tmp_path, stack, place, is_embedded):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
@@ -101,7 +99,6 @@ def test_no_start_blames_an_entry_for_a_refused_class(tmp_path, stack, place, is
     assert not re.search("--skip-failing|the last start", said + server.output)
 
 
-@pytest.mark.long
 def test_status_members_and_the_dashboard_show_who_has_which_code(tmp_path, stack):
     old, other, new = deploy(tmp_path, stack, settings=("state_machine=bank:Bank", *CALM))
     deposit_5020(old)
@@ -133,7 +130,6 @@ def test_status_members_and_the_dashboard_show_who_has_which_code(tmp_path, stac
     assert browser.errors() == []
 
 
-@pytest.mark.long
 def test_raftctl_works_at_a_server_on_standby(tmp_path, stack):
     *_, standby = deploy(tmp_path, stack, source=SHOP, settings=["state_machine=bank:Shop"])
     stop(standby)
@@ -158,7 +154,6 @@ def test_raftctl_works_at_a_server_on_standby(tmp_path, stack):
     assert "NOT purged" not in succeeds("snapshot", "--purge")
 
 
-@pytest.mark.long
 def test_offline_commands_keep_a_clean_stop_and_changed_code_takes_over_a_backup(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
@@ -218,7 +213,6 @@ with connect(Shop, sys.argv[1]) as shop, shop.locks.hold("report") as lock:
 """
 
 
-@pytest.mark.long
 def test_workers_holders_and_watches_go_on_through_a_rolling_deployment(tmp_path, stack):
     servers = deploy(tmp_path, stack, source=SHOP, settings=["state_machine=bank:Shop"])
     (tmp_path / "bank.py").write_text(SHOP)
@@ -255,8 +249,6 @@ def test_workers_holders_and_watches_go_on_through_a_rolling_deployment(tmp_path
     wait_until(lambda: servers[0].raftctl("members").stdout.count(" active\n") == 3, "the new code is active")
 
 
-@pytest.mark.long
-@pytest.mark.soak
 def test_the_dashboard_names_the_distributions_and_the_switch(tmp_path, stack):
     def install(server, version="1.4.0"):
         for old in server.directory.glob("*.dist-info"):

@@ -56,6 +56,7 @@ def restart(server, source, *arguments):
     server.wait_until_ready()
 
 
+@pytest.mark.full
 def test_a_single_server_takes_an_edit_after_a_crash_with_each_acknowledged_write(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
@@ -70,8 +71,7 @@ def test_a_single_server_takes_an_edit_after_a_crash_with_each_acknowledged_writ
     assert balance(server) == 5020
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 def test_without_a_copy_a_single_server_refuses_and_the_override_accepts_one_code_only(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
@@ -101,8 +101,8 @@ def after_a_fatal_command(tmp_path, stack, fault):
     return servers
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("fault", ["os._exit(9)", pytest.param("while True: pass", marks=pytest.mark.soak)])
+@pytest.mark.full
+@pytest.mark.parametrize("fault", ["os._exit(9)", "while True: pass"])
 def test_the_correction_of_a_fatal_command_needs_the_operator_and_changes_no_earlier_result(tmp_path, stack, fault):
     servers = after_a_fatal_command(tmp_path, stack, fault)
     for server in servers:
@@ -116,8 +116,7 @@ def test_the_correction_of_a_fatal_command_needs_the_operator_and_changes_no_ear
     wait_until_all_have(servers, 5020)
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_correction_needs_no_operator_if_each_server_has_noted_that_it_stopped_before_the_entry(tmp_path, stack):
     servers = after_a_fatal_command(tmp_path, stack, "raise MemoryError")
     assert [server.process.wait(DEADLINE_S) for server in servers] == [1, 1, 1]
@@ -126,7 +125,7 @@ def test_the_correction_needs_no_operator_if_each_server_has_noted_that_it_stopp
     wait_until_all_have(servers, 5020)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_clean_stop_of_all_servers_under_load_needs_no_replay(tmp_path, stack):
     servers = deploy(tmp_path, stack)
     deposit_5020(*servers)
@@ -140,8 +139,8 @@ def test_a_clean_stop_of_all_servers_under_load_needs_no_replay(tmp_path, stack)
     assert_limit_holds(servers)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("killed", [1, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.full
+@pytest.mark.parametrize("killed", [1, 3])
 def test_the_cluster_serves_again_when_the_last_old_server_is_killed_and_returns_with_the_new_file(
     tmp_path, stack, killed
 ):
@@ -159,8 +158,7 @@ def test_the_cluster_serves_again_when_the_last_old_server_is_killed_and_returns
     assert_limit_holds(servers)
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_learner_with_the_old_code_keeps_no_voter_from_taking_over(tmp_path, stack):
     *voters, learner = deploy(tmp_path, stack, 4)
     assert voters[0].raftctl("add", "--learner", learner.server_id).returncode == 0
@@ -173,8 +171,7 @@ def test_a_learner_with_the_old_code_keeps_no_voter_from_taking_over(tmp_path, s
     assert_limit_holds(voters)
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 def test_without_copies_the_old_code_on_one_server_is_enough_after_a_crash_of_all(tmp_path, stack):
     first, *_ = servers = deploy(tmp_path, stack)
     deposit_5020(*servers)
@@ -198,8 +195,7 @@ def test_without_copies_the_old_code_on_one_server_is_enough_after_a_crash_of_al
     wait_until_all_have(servers, 5020)
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("source", [LIMITED, GUARDED], ids=["no call meets the change", "a guard covers it"])
 def test_a_rolling_deployment_under_load_needs_no_transfer_if_the_states_stay_equal(tmp_path, stack, source):
     servers = deploy(tmp_path, stack)
@@ -230,7 +226,7 @@ WITH_FEES = OLD.replace(
 """Each deposit gives another state."""
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_a_change_of_a_busy_command_and_its_rollback_need_no_guard(tmp_path, stack):
     servers = deploy(tmp_path, stack)
     deposit_5020(*servers)
@@ -259,7 +255,7 @@ LISTING = OLD.replace("(Machine):\n", "(Machine):\n    version = 2\n    large: l
 )
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_write_to_an_addition_is_kept_and_the_host_that_missed_the_file_never_takes_over(tmp_path, stack):
     *others, last = servers = deploy(tmp_path, stack)
     for server in others:
@@ -275,8 +271,7 @@ def test_a_write_to_an_addition_is_kept_and_the_host_that_missed_the_file_never_
     assert [json.loads(server.raftctl("show", "large").stdout) for server in servers] == [[5000]] * 3
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_accepted_code_loses_nothing_when_the_old_server_pauses_later(tmp_path, stack):
     *others, last = servers = deploy(tmp_path, stack)
     deposit_5020(*servers)
@@ -307,8 +302,7 @@ def install_rates(server, factor):
     server.paths = (site,)
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_library_that_is_upgraded_host_by_host_is_a_deployment(tmp_path, stack):
     *others, last = servers = deploy(tmp_path, stack, source=WITH_LIBRARY, prepare=lambda each: install_rates(each, 1))
     for server in others:
@@ -329,8 +323,7 @@ WITH_ENVIRONMENT = "import pathlib\n" + OLD.replace(
 )
 
 
-@pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("count", [1, 3])
 def test_servers_whose_replay_differs_refuse_until_they_are_corrected(tmp_path, stack, count):
     def set_limit(server, limit=1000):
@@ -390,7 +383,7 @@ plugin = Plugin()
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_plugin_without_digests_keeps_its_past_at_clean_stops(tmp_path, stack):
     servers = three_servers(tmp_path, "state_machine=capped:plugin", port_key="counter_port")
 

@@ -15,7 +15,7 @@ import pytest
 from tests.support.deployed import LIMITED, OLD, VERSION_2, Deployed, balance, deposit_5020
 from tests.support.processes import DEADLINE_S, TWISTD, free_ports, run, started, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 APP = """
 from contextlib import asynccontextmanager
@@ -115,7 +115,6 @@ def configure(directory, stack, count):
     return programs
 
 
-SOAK = pytest.mark.soak
 UVICORN = ["-m", "uvicorn", "app:app", "--port", "PORT"]
 GUNICORN = ["-m", "gunicorn", "app:app", "-k", "uvicorn.workers.UvicornWorker", "-w", "2", "-b", "127.0.0.1:PORT"]
 
@@ -124,12 +123,12 @@ GUNICORN = ["-m", "gunicorn", "app:app", "-k", "uvicorn.workers.UvicornWorker", 
     ("arguments", "number"),
     [
         pytest.param(["-c", ASYNCIO, "{}"], signal.SIGINT, id="asyncio, Ctrl-C"),
-        pytest.param(["-c", ASYNCIO, "{}"], signal.SIGTERM, id="asyncio, SIGTERM", marks=SOAK),
+        pytest.param(["-c", ASYNCIO, "{}"], signal.SIGTERM, id="asyncio, SIGTERM"),
         pytest.param(UVICORN, signal.SIGTERM, id="uvicorn"),
-        pytest.param([*UVICORN, "--workers", "2"], signal.SIGTERM, id="uvicorn with workers", marks=SOAK),
-        pytest.param(GUNICORN, signal.SIGTERM, id="gunicorn", marks=SOAK),
+        pytest.param([*UVICORN, "--workers", "2"], signal.SIGTERM, id="uvicorn with workers"),
+        pytest.param(GUNICORN, signal.SIGTERM, id="gunicorn"),
         pytest.param([*TWISTD[1:], "-n", "--pidfile=", "-y", "bank.tac"], signal.SIGTERM, id="tac"),
-        pytest.param(["-c", REACT], signal.SIGINT, id="react", marks=SOAK),
+        pytest.param(["-c", REACT], signal.SIGINT, id="react"),
     ],
 )
 def test_a_clean_end_of_the_program_lets_changed_code_keep_the_balance(tmp_path, stack, arguments, number):
@@ -233,7 +232,7 @@ class Requests:
         assert not self.errors
 
 
-@pytest.mark.parametrize("source", [RENAMED, pytest.param(LIMITED, marks=SOAK)], ids=["migration", "standby"])
+@pytest.mark.parametrize("source", [RENAMED, LIMITED], ids=["migration", "standby"])
 def test_a_fastapi_program_is_deployed_under_load(tmp_path, stack, source):
     programs = configure(tmp_path, stack, 3)
     for program in programs:

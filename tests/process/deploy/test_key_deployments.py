@@ -10,7 +10,7 @@ from tests.support.plugin_rollouts import FRONT_END, SERVICE, PluginCluster, plu
 from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Cluster, Release, program
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TOP = """
 from txraft.frontend.options import PORT, TEXT, Key, whole
@@ -57,7 +57,6 @@ def start(tmp_path):
         yield start
 
 
-@pytest.mark.long
 def test_a_crash_keeps_the_results_of_each_value_and_no_value_leaves_the_host(start, tmp_path):
     first = having(release(is_embedded=True), TXRAFT_SHOP_TOKEN="hunter2")
     cluster = start(first)
@@ -69,7 +68,6 @@ def test_a_crash_keeps_the_results_of_each_value_and_no_value_leaves_the_host(st
     assert "hunter" not in cluster.logs() and b"hunter" not in (tmp_path / "backup").read_bytes()
 
 
-@pytest.mark.long
 def test_a_replay_gets_the_old_value_of_a_variable_that_a_key_names(start):
     first = release(is_declared=True)
     cluster = start(first, settings=["shop_price=${PRICE:-4}"])
@@ -92,7 +90,6 @@ def files_with(cluster, secret):
     return [path for path in paths if secret.encode() in path.read_bytes()]
 
 
-@pytest.mark.long
 def test_a_key_of_the_service_stays_off_the_disk_and_old_archives_replay(start):
     first = having(release(is_declared=True, is_embedded=True), TXRAFT_SHOP_TOKEN="hunter2")
     listing = having(with_service_keys(first), TXRAFT_SHOP_TOKEN="hunter3", TXRAFT_SHOP_PRICE="5")
@@ -104,7 +101,6 @@ def test_a_key_of_the_service_stays_off_the_disk_and_old_archives_replay(start):
     assert files_with(cluster, "hunter2") and not files_with(cluster, "hunter3")
 
 
-@pytest.mark.long
 def test_a_purge_leaves_only_the_archive_of_the_running_code(start):
     first = having(release(is_declared=True), TXRAFT_SHOP_TOKEN="hunter2")
     cluster = start(first)
@@ -119,8 +115,6 @@ def test_a_purge_leaves_only_the_archive_of_the_running_code(start):
     assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
 
 
-@pytest.mark.soak
-@pytest.mark.long
 def test_a_purge_removes_a_value_that_never_counted_and_keeps_what_a_standby_needs(start):
     first = having(release(is_declared=True), TXRAFT_SHOP_TOKEN="hunter2")
     cluster = start(first, 3)
@@ -134,8 +128,6 @@ def test_a_purge_removes_a_value_that_never_counted_and_keeps_what_a_standby_nee
     assert len([*standby.directory.rglob("kept-source/*.zip")]) == 2
 
 
-@pytest.mark.soak
-@pytest.mark.long
 def test_rotating_a_key_of_the_service_is_no_deployment(start):
     first = having(with_service_keys(release(is_declared=True)), TXRAFT_SHOP_TOKEN="hunter2")
     cluster = start(first, 3)
@@ -144,8 +136,6 @@ def test_rotating_a_key_of_the_service_is_no_deployment(start):
     assert not files_with(cluster, "hunter")
 
 
-@pytest.mark.soak
-@pytest.mark.long
 def test_a_backup_of_an_earlier_time_has_the_results_of_each_value(start, tmp_path):
     cluster = start(first := release(has_digests=True))
     (host,) = cluster.hosts
@@ -161,8 +151,6 @@ def test_a_backup_of_an_earlier_time_has_the_results_of_each_value(start, tmp_pa
         assert json.dumps(told).encode() in path.read_bytes()
 
 
-@pytest.mark.soak
-@pytest.mark.long
 @pytest.mark.parametrize("has_digests", [False, True])
 @pytest.mark.parametrize("event", [Cluster.rolling_restart, Cluster.crash, Cluster.midway])
 def test_three_servers_keep_each_result(start, event, has_digests):
@@ -171,8 +159,6 @@ def test_three_servers_keep_each_result(start, event, has_digests):
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 
 
-@pytest.mark.soak
-@pytest.mark.long
 @pytest.mark.parametrize("upgrade", [Cluster.full_restart, Cluster.crash])
 def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_path_factory, upgrade):
     def have_new_snapshots():

@@ -16,7 +16,7 @@ import pytest
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, ask, environment, free_ports, started, wait_until
 from tests.support.readme import command
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 FRAGILE = """
 import os, signal
@@ -121,7 +121,6 @@ def wait_for_the_end(servers: list[Server]) -> None:
         server.stop()
 
 
-@pytest.mark.long
 def test_a_server_that_is_killed_at_an_entry_again_names_it(servers: list[Server]) -> None:
     server = servers[0]
     server.configure(f"servers={server.id}", "state_machine=fragile:plugin", f"counter_port={server.port}")
@@ -141,7 +140,6 @@ def test_a_server_that_is_killed_at_an_entry_again_names_it(servers: list[Server
     assert leader_of([server]).total() == "20"
 
 
-@pytest.mark.long
 def test_a_command_that_stops_every_server_is_skipped_by_all_of_them(servers: list[Server]) -> None:
     founders = f"servers={','.join(server.id for server in servers)}"
     for server in servers:
@@ -177,7 +175,6 @@ def test_a_command_that_stops_every_server_is_skipped_by_all_of_them(servers: li
         assert server.total() == "20"
 
 
-@pytest.mark.long
 def test_the_counter_is_safe_from_the_kv_machine_and_from_text(servers: list[Server]) -> None:
     server, other = servers[:2]
     server.configure(f"servers={server.id}", "state_machine=fragile:plugin", f"counter_port={server.port}")

@@ -15,7 +15,7 @@ from txraft.client import connect
 from txraft.errors import StorageError, UpgradePending, WrongVersion
 from txraft.parts import Locks
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 OLD = pathlib.Path(bank_v1.__file__).read_text()
 NEW = pathlib.Path(bank.__file__).read_text().replace("from tests.support.migrating import", "import")
@@ -162,7 +162,6 @@ def test_health_shows_a_method_that_raises_and_a_corrected_one_follows(tmp_path,
     assert cluster.new.total_cents() == 702_000
 
 
-@pytest.mark.soak
 def test_a_method_that_never_returns_is_ended_and_an_operator_tries_again(tmp_path, stack):
     cluster = Deployment(tmp_path, stack, "snapshot_child_timeout=3000")
     assert "No migration has failed" in cluster.raftctl("migrate")

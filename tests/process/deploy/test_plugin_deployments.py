@@ -30,6 +30,7 @@ def start(tmp_path):
         yield start
 
 
+@pytest.mark.gate
 def test_a_crash_keeps_the_results_and_only_then_a_child_imports_the_plugin(start, tmp_path):
     # `FileIO` gets past a child's private view of the files, and `open` doesn't.
     top = f"""
@@ -47,6 +48,7 @@ for folder in Path({str(tmp_path)!r}).rglob("kept-source"):
     assert [path.read_text() for path in tmp_path.rglob("own") if "kept-source" not in path.parts] == ["w"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_embedded", [False, True])
 def test_each_server_gives_the_old_results_until_the_switch(start, is_embedded):
     cluster = start(release(is_embedded=is_embedded, is_ordered=False), 3)
@@ -61,7 +63,7 @@ def test_each_server_gives_the_old_results_until_the_switch(start, is_embedded):
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_standby_gives_the_old_result_although_its_class_has_moved(start):
     def with_receipts(module, price):
         shop = plugin_shop(f"price = {price}", f"from {module} import Receipt")
@@ -80,6 +82,7 @@ def test_a_standby_gives_the_old_result_although_its_class_has_moved(start):
     assert (refused.returncode, "it is on standby" in refused.stderr) == (1, True)
 
 
+@pytest.mark.full
 def test_raftctl_check_says_whether_the_snapshots_differ(start):
     cluster = start(release("price = os.getpid()  # deterministic"), 3)
     assert "Replicas: equal at" in cluster.hosts[0].raftctl("check").stdout
@@ -89,6 +92,7 @@ def test_raftctl_check_says_whether_the_snapshots_differ(start):
     assert all(host.is_ready() for host in cluster.hosts)
 
 
+@pytest.mark.full
 def test_a_mended_apply_starts_without_a_setting_or_an_alarm(start):
     cluster = start(release("price = 3 // (name != 'poison')"))
     (host,) = cluster.hosts
@@ -99,6 +103,7 @@ def test_a_mended_apply_starts_without_a_setting_or_an_alarm(start):
     assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
 
 
+@pytest.mark.full
 def test_without_its_archive_a_server_goes_on_with_a_warning(start):
     cluster = start(release())
     (host,) = cluster.hosts
@@ -109,6 +114,7 @@ def test_without_its_archive_a_server_goes_on_with_a_warning(start):
     assert (cluster.outcome().alarms, cluster.order()) == ({"past_changed"}, {"5"})
 
 
+@pytest.mark.full
 def test_what_only_the_program_sets_up_outlasts_a_crash_and_an_edit(start):
     first = release("price = PRICES.get('tea')", "PRICES = dict()", is_embedded=True)
     first = first.changed({"app/main.py": program("import shop; shop.PRICES['tea'] = 3")})
@@ -122,6 +128,7 @@ def set_up(statement):
     return SERVICE.replace("return port", f"{statement}; return port")
 
 
+@pytest.mark.full
 def test_a_release_that_moves_the_setup_out_of_the_service_keeps_the_results(start):
     cluster = start(release("price = PRICES.get('tea')", "PRICES = dict()", ports=set_up("PRICES['tea'] = 3")))
     cluster.crash(release("price = PRICES.get('tea')", "PRICES = dict(tea=3)"))
@@ -129,6 +136,7 @@ def test_a_release_that_moves_the_setup_out_of_the_service_keeps_the_results(sta
     assert "had set up PRICES" in cluster.logs()
 
 
+@pytest.mark.full
 def test_setup_that_no_command_uses_is_harmless(start):
     options = {"top": "import time; STARTED = time.time()", "ports": set_up("machine.node = node")}
     cluster = start(release(**options))
@@ -136,6 +144,7 @@ def test_setup_that_no_command_uses_is_harmless(start):
     assert cluster.outcome() == KEPT
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_ordered", [True, False])
 def test_a_crash_and_a_rewording_keep_a_price_whose_digits_a_child_has_in_another_order(start, is_ordered):
     first = release(
@@ -147,12 +156,14 @@ def test_a_crash_and_a_rewording_keep_a_price_whose_digits_a_child_has_in_anothe
     assert (cluster.outcome(), "so this server keeps its state" in cluster.logs()) == (KEPT, True)
 
 
+@pytest.mark.full
 def test_a_crash_and_a_release_whose_service_sets_such_a_price_keep_the_old_one(start):
     cluster = start(release("price = self.price", members="Book.price = 12"))
     cluster.crash(release("price = self.price", members="Book.price = 12", ports=set_up("machine.price = 21")))
     assert (cluster.outcome(), cluster.order()) == (KEPT, {"21"})
 
 
+@pytest.mark.full
 def test_a_harmless_rollout_restores_no_snapshot_into_a_used_machine(start):
     only_once = "lambda self, chunks, restore=Book.restore: os._exit(3) if self.orders else restore(self, chunks)"
     first = release(members=f"Book.restore = {only_once}")
@@ -161,6 +172,7 @@ def test_a_harmless_rollout_restores_no_snapshot_into_a_used_machine(start):
     assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
 
 
+@pytest.mark.full
 def test_a_release_that_raises_on_two_standbys_leaves_the_old_code_serving(start):
     cluster = start(release(), 3)
     *standbys, old = cluster.hosts
@@ -174,7 +186,7 @@ def test_a_release_that_raises_on_two_standbys_leaves_the_old_code_serving(start
     assert "Degraded" in old.raftctl("health").stdout
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_canary_is_backed_up_and_purged_with_the_old_results(start):
     canary = start(release(), 3).hosts[0]
     canary.stop()
@@ -191,6 +203,7 @@ def test_a_canary_is_backed_up_and_purged_with_the_old_results(start):
     assert [path.suffix for path in files if b"ann@example" in path.read_bytes()] == [".snapshot"]
 
 
+@pytest.mark.full
 def test_a_set_in_the_snapshot_and_a_log_in_the_package_raise_no_alarm(start):
     def packaged(body):
         top = "print('started', file=open(Path(__file__).with_name('shop.log'), 'a'), flush=True)"
@@ -202,6 +215,7 @@ def test_a_set_in_the_snapshot_and_a_log_in_the_package_raise_no_alarm(start):
     assert (cluster.outcome(), "shop.log" in cluster.logs()) == (KEPT, False)
 
 
+@pytest.mark.full
 def test_the_release_that_opts_out_still_replays_with_the_archive(start):
     cluster = start(release())
     cluster.crash(release("price = 5", members="protected = False"))
@@ -209,6 +223,7 @@ def test_the_release_that_opts_out_still_replays_with_the_archive(start):
     assert {price for _, price in cluster.book_of(cluster.hosts[0])} == {"3"}
 
 
+@pytest.mark.full
 def test_a_file_beside_the_module_is_kept_but_is_no_code_and_a_secret_is_neither(start, tmp_path):
     first = release("price = PRICE", "PRICE, KEY = int(open('price.txt').read()), 'shop.key'")
     cluster = start(first.changed({"app/price.txt": "3"}))
@@ -221,6 +236,7 @@ def test_a_file_beside_the_module_is_kept_but_is_no_code_and_a_secret_is_neither
     assert {(b"/price.txt" in each, b"/shop.key" in each) for each in archives} == {(True, False)}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [
@@ -239,6 +255,7 @@ def test_some_plugins_manage_their_own_upgrades(start, tmp_path, options):
     assert "protected" not in cluster.logs()
 
 
+@pytest.mark.full
 def test_an_older_cluster_and_an_unreadable_snapshot_get_advice(start):
     cluster = start(release(members="protected = False"))
     (host,) = cluster.hosts
@@ -252,6 +269,7 @@ def test_an_older_cluster_and_an_unreadable_snapshot_get_advice(start):
     assert "Add `protected = True`" in run(check, host.directory / "app").stdout
 
 
+@pytest.mark.full
 def test_a_service_may_open_a_udp_port(start):
     ports = """
     def service(self, node, machine, options):

@@ -13,9 +13,8 @@ import pytest
 from tests.support.processes import wait_until
 from tests.support.rollouts import KEPT, NOTHING_SERVED, SCHEMA, Cluster, Outcome, Release, installed, program, shop
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
-SOAK = pytest.mark.soak
 REFUSED = Outcome({"refused"}, [])
 TEA = 'price = PRICES["tea"]'
 BESIDE = (
@@ -102,14 +101,13 @@ def test_a_schema_file_gets_a_table_that_a_command_fills(running):
     assert_deployed(cluster, 5)
 
 
-@SOAK
 def test_an_unchanged_schema_file_is_there_for_the_replay(running):
     cluster = running(WITH_SCHEMA, 3)
     cluster.midway(WITH_SCHEMA.changed({"app/shop.py": shop("price = 5", sql=True)}))
     assert_deployed(cluster, 5)
 
 
-@pytest.mark.parametrize("name", ["shop.log", pytest.param("logs/shop.log", marks=SOAK)])
+@pytest.mark.parametrize("name", ["shop.log", "logs/shop.log"])
 def test_a_module_may_open_a_log_file_beside_itself(running, name):
     top = "import logging\nLOG = logging.Logger('shop')\n"
     top += f"LOG.addHandler(logging.FileHandler(Path(__file__).parent / {name!r}))"
@@ -148,7 +146,7 @@ def test_new_code_that_reorders_a_dict_leaves_the_order_that_clients_were_told(r
     [
         ({"app/shop.py": shop("from acme.rates import fees\nprice = fees.PRICE")}, "app/acme/rates/fees.py"),
         (WITH_RATES.files | installed("other", "1.0", {"other.py": ""}, "src"), "src/rates.py"),
-        pytest.param(WITH_RATES.files | installed("other", "1.0", {"other.py": ""}, "app"), "app/rates.py", marks=SOAK),
+        (WITH_RATES.files | installed("other", "1.0", {"other.py": ""}, "app"), "app/rates.py"),
     ],
     ids=["without __init__", "beside a dist-info", "beside a dist-info and the class"],
 )
@@ -162,8 +160,8 @@ def test_a_module_of_the_user_is_code_wherever_it_lies(running, files, path):
     ("old", "name", "text"),
     [
         (Release({"app/shop.py": shop()}), "shop.py", shop("price = 50")),
-        pytest.param(WITH_RATES.changed({"app/rates.py": "PRICE = 3"}), "rates.py", "PRICE = 50", marks=SOAK),
-        pytest.param(WITH_PRICES, "prices.json", '{"tea": 50}', marks=SOAK),
+        (WITH_RATES.changed({"app/rates.py": "PRICE = 3"}), "rates.py", "PRICE = 50"),
+        (WITH_PRICES, "prices.json", '{"tea": 50}'),
     ],
     ids=["the class", "a module", "a data file"],
 )
@@ -185,7 +183,7 @@ def test_a_file_that_is_replaced_between_the_import_and_serve_does_not_pass_for_
     assert cluster.order() == {"50"}
 
 
-@pytest.mark.parametrize("is_edited_again", [True, pytest.param(False, marks=SOAK)])
+@pytest.mark.parametrize("is_edited_again", [True, False])
 def test_stale_bytecode_does_not_pass_for_the_source(running, is_edited_again):
     old, new = (Release({"app/shop.py": shop(f"price = {price}")}) for price in (30, 60))
     cluster = running(old, 1)
@@ -208,7 +206,7 @@ def test_stale_bytecode_does_not_pass_for_the_source(running, is_edited_again):
 # The environment, libraries and Python
 
 
-@pytest.mark.parametrize("price", ["5", pytest.param("0", marks=SOAK)], ids=["other results", "exceptions"])
+@pytest.mark.parametrize("price", ["5", "0"], ids=["other results", "exceptions"])
 def test_the_state_of_servers_with_another_environment_does_not_pass_for_the_past(running, price):
     files = {"app/shop.py": shop('price = int(os.environ["PRICE"])  # deterministic')}
     cluster = running(Release(files, environment={"PRICE": "3"}), 3)
@@ -224,7 +222,7 @@ def test_the_state_of_servers_with_another_environment_does_not_pass_for_the_pas
     assert outcome.alarms or not outcome.changes
 
 
-@pytest.mark.parametrize("size", [1, pytest.param(3, marks=SOAK)])
+@pytest.mark.parametrize("size", [1, 3])
 def test_a_start_without_djangos_settings_refuses_and_the_next_one_has_all_orders(running, size):
     pytest.importorskip("django")
     files = {
@@ -243,7 +241,7 @@ def test_a_start_without_djangos_settings_refuses_and_the_next_one_has_all_order
     assert (cluster.outcome(), cluster.order()) == (KEPT, {"3"})
 
 
-@pytest.mark.parametrize("value", ["uuid.uuid4().int", pytest.param("int(time.time())", marks=SOAK)])
+@pytest.mark.parametrize("value", ["uuid.uuid4().int", "int(time.time())"])
 def test_a_command_that_no_replay_can_repeat_only_warns(running, value):
     release = Release({"app/shop.py": shop(f"price = {value}  # deterministic", "import time, uuid")})
     cluster = running(release, 1)
@@ -252,7 +250,7 @@ def test_a_command_that_no_replay_can_repeat_only_warns(running, value):
     assert cluster.outcome().alarms == {"past_changed"} and "the state differs" in cluster.logged_alarms()[0]
 
 
-@pytest.mark.parametrize("event", ["crash", pytest.param("rolling_restart", marks=SOAK)])
+@pytest.mark.parametrize("event", ["crash", "rolling_restart"])
 @pytest.mark.parametrize("version", ["0.1.0", "0.2.0"], ids=["the same number", "two dist-infos"])
 def test_a_changed_library_is_noticed_whatever_its_metadata_says(running, version, event):
     old = WITH_RATES.changed(rates("0.1.0", 3))
@@ -273,14 +271,12 @@ def test_the_new_image_may_lack_a_library_that_only_the_old_code_imports(running
     assert cluster.order() == {"3"}
 
 
-@SOAK
 def test_without_that_library_new_code_that_refuses_the_old_orders_serves_nothing(running):
     cluster = running(WITH_RATES.changed(rates("1.0", 3)), 3)
     cluster.midway(Release({"app/shop.py": shop("price = 0")}))
     assert cluster.outcome(may_refuse=True) == Outcome({"past_unconfirmed"}, [])
 
 
-@SOAK
 @pytest.mark.skipif("TXRAFT_TEST_NEWER_PYTHON" not in os.environ, reason="TXRAFT_TEST_NEWER_PYTHON isn't set")
 def test_a_newer_python_is_a_deployment(running):
     """The variable names a Python from 3.12 on that has txraft's requirements. Its `sum` is more exact than 3.11's."""
@@ -290,7 +286,6 @@ def test_a_newer_python_is_a_deployment(running):
     assert_deployed(cluster, 1.0)
 
 
-@SOAK
 @pytest.mark.skipif("TXRAFT_TEST_NEWER_PYTHON" not in os.environ, reason="TXRAFT_TEST_NEWER_PYTHON isn't set")
 def test_a_newer_python_serves_after_a_crash(running):
     old = Release({"app/shop.py": shop("price = rates.PRICE", "import rates"), "app/rates.py": "import os\nPRICE = 3"})

@@ -11,7 +11,7 @@ from tests.support.deployed import deploy, stop
 from tests.support.processes import DEADLINE_S, wait_until
 from txraft.client import connect
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 SOURCE = """
 import os

@@ -14,7 +14,7 @@ import pytest
 from tests.support.processes import RAFTCTL, TWISTD, converse, free_ports, run, started, terminate, wait_until
 from txraft.client import connect
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SHOP = """
 import os, pathlib, time
@@ -152,7 +152,7 @@ def assert_checked(server, status, text):
 
 @pytest.mark.parametrize(
     ("size", "command", "attribute"),
-    [(3, ("order", "tea"), "orders"), pytest.param(5, ("open",), "opened", marks=pytest.mark.soak)],
+    [(3, ("order", "tea"), "orders"), (5, ("open",), "opened")],
 )
 def test_if_all_states_differ_all_servers_serve_until_one_state_is_chosen(
     tmp_path, stack, shop, size, command, attribute
@@ -179,8 +179,7 @@ def test_if_all_states_differ_all_servers_serve_until_one_state_is_chosen(
     assert saved == [server for server in servers if server is not kept]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("size", [3, 5])
 def test_a_leader_that_differs_is_quarantined_until_it_is_rebuilt(tmp_path, stack, shop, size):
     servers = cluster(tmp_path, stack, size)
     odd = leader_of(servers)
@@ -233,7 +232,6 @@ def test_a_leader_that_differs_is_quarantined_until_it_is_rebuilt(tmp_path, stac
     assert state_at(shop, odd)[2] == 2
 
 
-@pytest.mark.long
 def test_sets_restarts_and_a_new_class_raise_no_alarm(tmp_path, stack, shop, monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "random")
     servers = cluster(tmp_path, stack)
@@ -250,7 +248,6 @@ def test_sets_restarts_and_a_new_class_raise_no_alarm(tmp_path, stack, shop, mon
     assert not any("#error] The state" in server.output for server in servers)
 
 
-@pytest.mark.long
 def test_a_large_store_is_compared_by_child_processes(tmp_path, stack):
     servers = cluster(tmp_path, stack, machine="kv_port")
     leader = leader_of(servers)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.processes import free_ports, run
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 BANK = """
 from txraft import Machine, command
@@ -34,6 +34,7 @@ asyncio.run(main(int(sys.argv[1])))
 """
 
 
+@pytest.mark.full
 def test_it_starts_each_time_and_only_a_replay_with_the_new_content_raises_the_alarm(tmp_path):
     [port] = free_ports(1)
     (tmp_path / "settings.json").write_text("1")

@@ -9,7 +9,7 @@ import pytest
 from tests.support.deployed import Load, balance, deploy, deposit_5020, stop
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, run, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.process]
+pytestmark = pytest.mark.process
 
 RECEIPTS, REPLACE = re.findall(r"```sql\n(.*?)```", (ROOT / "docs" / "database.md").read_text(), re.DOTALL)
 OLD = '''
@@ -59,6 +59,7 @@ def wipe(server):
     shutil.rmtree(next(server.directory.rglob("kept-source")).parent)
 
 
+@pytest.mark.full
 def test_a_script_is_followed_by_its_class_a_crash_a_new_member_a_rollback_and_a_restore(tmp_path):
     with contextlib.ExitStack() as stack:
         first, _, last = servers = deploy(tmp_path, stack, source=OLD)

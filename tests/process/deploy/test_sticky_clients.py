@@ -9,7 +9,7 @@ from tests.support.deployed import LIMITED, OLD, deploy, stop
 from tests.support.processes import ROOT, environment
 from tests.support.releases import PREVIOUS, check_out
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 CLIENT = """
 import sys
@@ -28,6 +28,7 @@ with connect(Bank, f"127.0.0.1:{sys.argv[1]}") as bank:
 """
 
 
+@pytest.mark.full
 def test_clients_at_a_standby_are_served_throughout_a_deployment(tmp_path, stack):
     standby, *others = deploy(tmp_path, stack)
     stop(standby)

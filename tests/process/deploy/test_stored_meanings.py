@@ -6,7 +6,7 @@ from tests.support.processes import DEADLINE_S, TWISTD, run, wait_until
 from tests.support.rollouts import KEPT, Cluster
 from tests.support.stored_statuses import APPENDED, FIRST, INSERTED, MOVED, RENAMED, in_cents, require_refusal
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 
 def check_config(host, release):
@@ -15,6 +15,7 @@ def check_config(host, release):
     return run(command, host.directory / "app")
 
 
+@pytest.mark.gate
 def test_an_inserted_member_is_refused_after_one_that_was_appended_without_a_version(tmp_path, stack):
     pytest.importorskip("apsw")
     cluster = Cluster(tmp_path, stack, FIRST, 3)
@@ -35,6 +36,7 @@ def test_an_inserted_member_is_refused_after_one_that_was_appended_without_a_ver
     assert len(cluster.logged_alarms()) == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_clean", [True, False], ids=["stopped", "killed"])
 def test_it_never_becomes_active_when_all_servers_start_together(tmp_path, stack, is_clean):
     pytest.importorskip("apsw")
@@ -57,6 +59,7 @@ def test_it_never_becomes_active_when_all_servers_start_together(tmp_path, stack
     assert cluster.outcome() == KEPT
 
 
+@pytest.mark.full
 def test_a_vanished_value_is_warned_of_by_the_check_and_at_the_start(tmp_path, stack):
     pytest.importorskip("apsw")
     cluster = Cluster(tmp_path, stack, APPENDED, 1)
@@ -70,6 +73,7 @@ def test_a_vanished_value_is_warned_of_by_the_check_and_at_the_start(tmp_path, s
     assert host.output.count(warning) == 1
 
 
+@pytest.mark.full
 def test_a_migration_from_the_second_of_two_branches_is_refused(tmp_path, stack):
     cluster = Cluster(tmp_path, stack, in_cents(1), 3)
     stack.callback(lambda: print(cluster.logs()))
@@ -83,6 +87,7 @@ def test_a_migration_from_the_second_of_two_branches_is_refused(tmp_path, stack)
     assert cluster.order() == {"3"}
 
 
+@pytest.mark.full
 def test_an_edited_migration_is_warned_of_at_the_start(tmp_path, stack):
     cluster = Cluster(tmp_path, stack, in_cents(1), 1)
     [host], warning = cluster.hosts, "Shop.convert is new or has changed"

@@ -9,7 +9,7 @@ from tests.support.processes import wait_until
 from tests.support.rollouts import KEPT, Release
 from tests.support.snapshot_formats import FORMATS, QUICK_CHECKS, await_timed_checks, in_format
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 FROM_ENVIRONMENT = plugin_shop('price = os.environ["PRICE"]  # deterministic', QUICK_CHECKS)
 SERIAL = """
@@ -71,7 +71,6 @@ def test_a_host_with_another_variable_degrades_the_cluster_until_it_is_rebuilt(r
     assert cluster.outcome() == KEPT
 
 
-@pytest.mark.soak
 def test_a_snapshot_that_hangs_in_a_child_leaves_the_server_healthy(running):
     hanging = "\nimport time\nBook.snapshot = lambda self: time.sleep(60)\n"
     cluster = running(priced(3, FROM_ENVIRONMENT + hanging), 1, "snapshot_child_timeout=500")
@@ -81,7 +80,6 @@ def test_a_snapshot_that_hangs_in_a_child_leaves_the_server_healthy(running):
     cluster.hosts[0].kill()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("name", FORMATS)
 def test_no_format_raises_an_alarm_in_a_restart_a_catch_up_or_a_rollout(running, name):
     release = priced(3, in_format(FROM_ENVIRONMENT, name))

@@ -14,7 +14,7 @@ from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Outcome, Release
 from tests.support.snapshot_formats import QUICK_CHECKS, await_timed_checks
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 NO_SNAPSHOT = "Book.snapshot = lambda self: []\nBook.restore = lambda self, chunks: None\n"
 NO_RESTORE = """
@@ -85,7 +85,6 @@ def test_an_empty_timed_snapshot_is_discarded_and_is_no_failure(running):
     assert cluster.outcome() == KEPT
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("size", [1, 3])
 def test_the_manuals_steps_correct_a_stub_without_losing_the_state(running, size):
     cluster = running(shop(NO_SNAPSHOT), size)
@@ -111,7 +110,7 @@ def test_a_start_skips_the_empty_timed_snapshot_of_0_8(running, tmp_path_factory
         assert (cluster.outcome(), snapshots_of(cluster.hosts[0])) == (KEPT, [])
 
 
-@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("methods", [NO_RESTORE, HALF_A_RESTORE], ids=["stub", "half"])
 def test_the_log_stands_in_for_a_timed_snapshot_that_cannot_be_restored(running, methods, size):
     cluster = running(shop(methods), size)

@@ -15,7 +15,7 @@ from tests.support.real_servers import three_servers
 from txraft.client import connect
 from txraft.errors import UpgradePending
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 OLD = (ROOT / "examples" / "bank" / "bank.py").read_text()
 NEW = f"""{OLD}
@@ -39,6 +39,7 @@ def load(path: pathlib.Path) -> Any:
     return module.Bank
 
 
+@pytest.mark.full
 def test_no_call_fails_while_the_servers_get_a_new_class(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     servers = three_servers(tmp_path, "state_machine=bank:Bank", port_key="client_port")
     for server in servers:

@@ -8,7 +8,7 @@ import pytest
 from tests.support.processes import wait_until
 from tests.support.rollouts import KEPT, Cluster, Release, shop
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 RIGHT = Release({"app/shop.py": shop('price = int(os.environ["PRICE"])  # deterministic')}, environment={"PRICE": "3"})
 WRONG = attrs.evolve(RIGHT, environment={"PRICE": "5"})

@@ -14,7 +14,7 @@ from tests.support.developer import Developer
 from tests.support.processes import DEADLINE_S, ROOT, connected, environment, free_ports
 from txraft.server.process.hangs import WARN_S
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TALLY = """\
 from txraft import Machine, command, query
@@ -118,7 +118,6 @@ def test_the_prompt_opens_in_the_apply_of_a_file_in_twisted_plugins(tmp_path, st
         assert client.recv(100) == b"1\r\n"
 
 
-@pytest.mark.soak
 def test_a_reload_waits_for_the_prompt_and_the_old_code_replays_without_one(tmp_path, stack):
     source = TALLY.replace("breakpoint()", "import pdb; pdb.set_trace()")
     dev = running(tmp_path, stack, "--reload", source=source)
@@ -142,7 +141,6 @@ def test_a_reload_waits_for_the_prompt_and_the_old_code_replays_without_one(tmp_
     assert "warning" not in dev.output
 
 
-@pytest.mark.soak
 def test_a_long_pause_in_a_timer_with_sql_sets_off_no_alarm(tmp_path, stack):
     dev = running(tmp_path, stack, source=TIMED)
     dev.pauses_in("arm")
@@ -152,7 +150,6 @@ def test_a_long_pause_in_a_timer_with_sql_sets_off_no_alarm(tmp_path, stack):
     assert dev.stop() == 0 and "warning" not in dev.output and "error" not in dev.output
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("nodes", "stdin"), [(3, "pty"), (1, None)])
 def test_without_a_prompt_the_advice_comes_once(tmp_path, stack, nodes, stdin):
     dev = running(tmp_path, stack, nodes=nodes, stdin=stdin)
@@ -167,7 +164,6 @@ def test_twistd_skips_a_breakpoint(tmp_path, stack):
     assert server.output.count(ADVICE) == 1
 
 
-@pytest.mark.soak
 def test_a_program_that_embeds_a_server_keeps_its_pdb(tmp_path):
     (tmp_path / "tally.py").write_text(TALLY)
     rpc, http, client = free_ports(3)

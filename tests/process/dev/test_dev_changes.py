@@ -15,7 +15,7 @@ import pytest
 from tests.support.deployed import LIMITED, OLD, Load, balance, client_of, deposit_5020
 from tests.support.processes import DEADLINE_S, free_base_port, started, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 AFRESH = "raftctl: to start afresh, and lose this cluster's data: rm -r raft-dev\n"
 RAFTCTL_IN_A_TERMINAL = """
@@ -58,7 +58,7 @@ class Dev:
         return self.process.wait(DEADLINE_S)
 
 
-@pytest.mark.parametrize("nodes", [pytest.param(1, marks=pytest.mark.soak), 3])
+@pytest.mark.parametrize("nodes", [1, 3])
 def test_ctrl_c_under_load_and_an_edit_keep_the_balance(tmp_path, stack, nodes):
     dev = Dev(tmp_path, stack, nodes)
     dev.start(OLD)
@@ -82,7 +82,7 @@ def test_ctrl_c_under_load_and_an_edit_keep_the_balance(tmp_path, stack, nodes):
     assert "--skip-failing" not in dev.output and "The cluster is ready" not in dev.output
 
 
-@pytest.mark.parametrize("nodes", [pytest.param(1, marks=pytest.mark.soak), 3])
+@pytest.mark.parametrize("nodes", [1, 3])
 def test_a_refusal_after_a_kill_without_the_old_code_says_how_to_go_on(tmp_path, stack, nodes, monkeypatch):
     monkeypatch.setenv("SLOW_STOP_S", "0.1")
     dev = Dev(tmp_path, stack, nodes)
@@ -109,7 +109,6 @@ def test_a_refusal_after_a_kill_without_the_old_code_says_how_to_go_on(tmp_path,
     assert balance(*dev.servers) == 20
 
 
-@pytest.mark.soak
 def test_raftctl_dev_shows_a_line_and_a_traceback_once(tmp_path, stack):
     dev = Dev(tmp_path, stack, 3)
     dev.start(OLD.replace("if amount < 0:", "logging.info('paying')\n        if {}[amount]:") + "\nimport logging\n")

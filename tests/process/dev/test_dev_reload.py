@@ -16,7 +16,7 @@ from tests.support.deployed import LIMITED, OLD, Load, balance, deposit_5020
 from tests.support.developer import Developer
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, run
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TALLY = """\
 from txraft import Machine, command, migration
@@ -125,7 +125,6 @@ def test_an_edit_after_a_crash_keeps_what_the_old_code_has_answered(tmp_path, st
     assert dev.call("plus") == 6
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_the_old_code_serves_while_an_edit_from_before_the_start_awaits_its_answer(tmp_path, stack, nodes):
     dev = Developer(tmp_path, stack, nodes=nodes)
@@ -183,7 +182,6 @@ def test_the_terminal_shows_a_clients_text_the_log_and_the_source_that_runs(tmp_
     assert text in shown and " said\n" in shown and "{}['bug']" in shown
 
 
-@pytest.mark.soak
 def test_an_import_that_exits_or_hangs_is_shown_and_the_next_save_is_taken(tmp_path, stack):
     dev = running(tmp_path, stack, tally())
     for source, text in [
@@ -206,7 +204,6 @@ def test_an_import_that_exits_or_hangs_is_shown_and_the_next_save_is_taken(tmp_p
     assert dev.stop() == 0
 
 
-@pytest.mark.soak
 def test_a_mistake_in_the_configuration_has_no_traceback(tmp_path, stack):
     dev = running(tmp_path, stack, tally())
     (tmp_path / "raft-dev/n1/raft.conf").unlink()
@@ -214,7 +211,6 @@ def test_a_mistake_in_the_configuration_has_no_traceback(tmp_path, stack):
     assert "can't serve:\nraft-dev/n1/raft.conf: " in dev.sees(REFUSED)
 
 
-@pytest.mark.soak
 def test_a_package_is_followed_with_its_helpers_new_files_and_tables(tmp_path, stack):
     imports = "from importlib.resources import files\nfrom txraft.parts import Database\nfrom . import prices"
     database = "db: Database = Database((files('shop') / 'schema.sql').read_text())"
@@ -246,7 +242,6 @@ def test_a_package_is_followed_with_its_helpers_new_files_and_tables(tmp_path, s
     assert dev.stop() == 0
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_code_that_fails_only_at_its_start_gives_way_to_the_old_code(tmp_path, stack, nodes):
     dev = running(tmp_path, stack, tally(), nodes, stdin="pty")
@@ -264,7 +259,6 @@ def test_code_that_fails_only_at_its_start_gives_way_to_the_old_code(tmp_path, s
     assert dev.call("add") == 8
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_failed_migration_is_no_reload(tmp_path, stack, nodes):
     dev = running(tmp_path, stack, tally(), nodes)
@@ -282,7 +276,6 @@ def test_a_failed_migration_is_no_reload(tmp_path, stack, nodes):
     assert dev.call("add") == 56
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_writes_survive_a_crash_and_saves_during_a_reload_under_load(tmp_path, stack, nodes):
     dev = Developer(tmp_path, stack, "bank:Bank", nodes)
@@ -313,7 +306,6 @@ def test_writes_survive_a_crash_and_saves_during_a_reload_under_load(tmp_path, s
     assert balance(*servers) == 5020 and "may have changed" not in dev.output
 
 
-@pytest.mark.soak
 def test_old_code_that_stops_at_an_entry_is_not_started_again(tmp_path, stack):
     dev = running(tmp_path, stack, tally("os._exit(9) if self.total else 1", "import os"))
     with pytest.raises(ConnectionError):

@@ -5,9 +5,10 @@ import pytest
 from tests.support.developer import Developer
 from tests.support.projects import bank
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_changed_variable_is_shown_once_while_the_cluster_runs(tmp_path, stack, nodes):
     dev = Developer(tmp_path, stack, "bank:Bank", nodes)

@@ -17,6 +17,7 @@ from tests.support.real_servers import start_all, three_servers
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.full
 def test_a_client_of_redis_cluster_writes_to_the_leader_and_survives_its_death(tmp_path: pathlib.Path) -> None:
     servers = three_servers(tmp_path)
     with contextlib.ExitStack() as stack:

@@ -14,6 +14,7 @@ from tests.support.real_servers import start_all, three_servers
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.full
 def test_keys_expire_on_all_servers_after_the_leader_has_died(tmp_path: pathlib.Path) -> None:
     servers = three_servers(tmp_path)
     with contextlib.ExitStack() as stack:

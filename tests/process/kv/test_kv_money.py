@@ -17,7 +17,7 @@ from redis.retry import Retry
 from tests.support.processes import DEADLINE_S, ask, wait_until
 from tests.support.real_servers import Server, leader_of, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 PROCESSES = 8
 ACCOUNTS = [f"account{number}" for number in range(5)]
@@ -84,6 +84,7 @@ def clients_go_on(server: Server) -> None:
     wait_until(lambda: count() >= goal, "clients go on")
 
 
+@pytest.mark.full
 def test_increments_count_once_and_money_is_kept_while_the_leader_dies_three_times(tmp_path: pathlib.Path) -> None:
     servers, stop = three_servers(tmp_path), tmp_path / "stop"
     with contextlib.ExitStack() as stack:

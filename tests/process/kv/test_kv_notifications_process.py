@@ -12,7 +12,7 @@ import redis
 from tests.support.processes import DEADLINE_S, ask, wait_until
 from tests.support.real_servers import Server, start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 CHANNEL = "__keyspace@0__:counter"
 
@@ -40,6 +40,7 @@ def messages(subscriber: redis.client.PubSub, count: int) -> list[object]:
     return [next_message(subscriber)["data"] for _ in range(count)]
 
 
+@pytest.mark.full
 def test_subscribers_of_other_servers_notice_nothing_when_the_leader_dies(tmp_path: pathlib.Path) -> None:
     servers = three_servers(tmp_path)
     with contextlib.ExitStack() as stack:

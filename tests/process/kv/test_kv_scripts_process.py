@@ -13,7 +13,7 @@ from redis.exceptions import LockError, LockNotOwnedError
 from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.real_servers import start_all, three_servers
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 def test_locks_and_loaded_scripts_survive_the_leader(tmp_path: pathlib.Path) -> None:

@@ -12,7 +12,7 @@ import redis
 from tests.support.processes import DEADLINE_S
 from tests.support.real_servers import start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 TRANSFERS = 60
 
@@ -37,6 +37,7 @@ def transfer(port: int) -> int:
     return unknown
 
 
+@pytest.mark.full
 def test_money_is_neither_made_nor_lost_when_the_leader_dies(tmp_path: pathlib.Path) -> None:
     servers = three_servers(tmp_path)
     with contextlib.ExitStack() as stack:

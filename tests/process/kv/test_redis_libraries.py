@@ -28,7 +28,7 @@ from redis.cluster import ClusterNode, RedisCluster
 from tests.support.processes import ROOT, ask, wait_until
 from tests.support.real_servers import Server, leader_of, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 STEPS = 15
 """How many steps of a client are acknowledged before the leader dies, and how many later ones."""
@@ -264,8 +264,7 @@ def node_program(tmp_path_factory: pytest.TempPathFactory) -> str:
     return shutil.copy(ROOT / "tests/process/kv/redis_clients.mjs", directory)
 
 
-# It installs them from the registry of npm, which the nightly run should not depend on.
-@pytest.mark.soak
+# It installs them from the registry of npm, so it needs the network.
 @pytest.mark.parametrize("client", ["ioredis", "ioredis cluster", "node-redis", "node-redis cluster"])
 def test_clients_for_node_js(cluster: Cluster, node_program: str, client: str) -> None:
     ports = cluster.ports if "cluster" in client else [cluster.port]

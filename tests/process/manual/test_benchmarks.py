@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(autouse=True)
 def find_the_benchmarks(monkeypatch):
@@ -23,7 +25,6 @@ def script(name: str) -> list[str]:
     return [sys.executable, "-m", f"benchmarks.{name}"]
 
 
-@pytest.mark.long
 def test_the_overload_benchmark_counts_each_command_of_a_batch_whose_leader_is_killed(tmp_path):
     command = [*script("capacity.overload"), "kill", "--seconds=1"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
@@ -44,14 +45,13 @@ def shortest_run(name: str, *arguments: str) -> str:
     return output
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [
         "connect",
-        pytest.param("commands", marks=pytest.mark.soak),
-        pytest.param("query --client=twisted", marks=pytest.mark.soak),
-        pytest.param("large --client=blocking", marks=pytest.mark.soak),
+        "commands",
+        "query --client=twisted",
+        "large --client=blocking",
     ],
 )
 def test_the_encryption_benchmark_gives_the_ratio_and_the_cpu_times_of_both_clusters(arguments):
@@ -66,7 +66,6 @@ def width_rows(*arguments: str) -> list[str]:
     return re.findall(r"^\| `(\S+)` \|.*(?: [\d.,]+ \|){4}$", output, re.MULTILINE)
 
 
-@pytest.mark.long
 def test_the_width_benchmark_prints_the_chosen_rows_of_a_checkout():
     assert width_rows("http-result", "listing", f"--checkout={ROOT}") == ["http-result", "listing"]
 
@@ -74,14 +73,16 @@ def test_the_width_benchmark_prints_the_chosen_rows_of_a_checkout():
 def needs(program: str, *modules: str) -> list[pytest.MarkDecorator]:
     is_there = shutil.which(program) and all(map(importlib.util.find_spec, modules))
     is_missing = pytest.mark.skipif(not is_there, reason=f"needs {' and '.join([program, *modules])}")
-    return [pytest.mark.soak, is_missing]
+    return [pytest.mark.full, is_missing]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "subject",
     [
-        *(pytest.param(each, marks=pytest.mark.soak) for each in ("calls", "connections", "plugin", "tools")),
+        "calls",
+        "connections",
+        "plugin",
+        "tools",
         pytest.param("data", marks=needs("redis-server", "redis")),
     ],
 )
@@ -96,13 +97,12 @@ needs_go_client = pytest.mark.skipif(
 )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "encrypted"),
     [
         pytest.param("call --alone", {"txraft"}, id="alone"),
-        pytest.param("proposal --alone", {"txraft"}, marks=pytest.mark.soak, id="plugin"),
-        pytest.param("plugin-connections --alone", {"txraft"}, marks=pytest.mark.soak, id="plugin's port"),
+        pytest.param("proposal --alone", {"txraft"}, id="plugin"),
+        pytest.param("plugin-connections --alone", {"txraft"}, id="plugin's port"),
         pytest.param("order", {"txraft", "Postgres"}, marks=needs("pg_ctlcluster", "asyncpg"), id="Postgres"),
         pytest.param("read", {"txraft", "etcd"}, marks=[*needs("etcd"), needs_go_client], id="etcd"),
     ],
@@ -118,12 +118,15 @@ def young_recovery(directory, *arguments: str) -> subprocess.CompletedProcess[st
     return subprocess.run(command, cwd=directory, capture_output=True, text=True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "workload",
     [
         "bank",
-        *(pytest.param(each, marks=pytest.mark.soak) for each in ("quiet", "database", "packs", "plugin", "kv")),
+        "quiet",
+        "database",
+        "packs",
+        "plugin",
+        "kv",
         pytest.param("etcd", marks=needs("etcd")),
         pytest.param("postgres", marks=needs("pg_ctlcluster", "asyncpg")),
     ],
@@ -141,8 +144,6 @@ def test_the_recovery_benchmark_measures_each_server_after_both_stops(workload):
     ]
 
 
-@pytest.mark.long
-@pytest.mark.soak
 def test_the_recovery_benchmark_reuses_kept_data_and_notices_a_wrong_state(tmp_path):
     arguments = "bank", "--stops=kill", "--keep=aged", f"--against={ROOT}"
     first = young_recovery(tmp_path, *arguments)
@@ -153,8 +154,6 @@ def test_the_recovery_benchmark_reuses_kept_data_and_notices_a_wrong_state(tmp_p
     assert "but should be [2, " in second.stderr
 
 
-@pytest.mark.long
-@pytest.mark.soak
 @pytest.mark.parametrize("workload", ["bank", "plugin", "kv"])
 def test_the_quick_ageing_leaves_the_balances_of_real_calls(workload, tmp_path):
     arguments = workload, "--quick", "--ages=1000", "--age-only", "--keep=aged"
@@ -162,8 +161,6 @@ def test_the_quick_ageing_leaves_the_balances_of_real_calls(workload, tmp_path):
     assert (tmp_path / "aged" / f"{workload}-1000-kill" / "balances.json").read_text() == str([10] * 100)
 
 
-@pytest.mark.long
-@pytest.mark.soak
 @pytest.mark.parametrize("workload", ["bank", "plugin"])
 def test_many_clients_give_each_call_an_entry_and_the_chart_shows_the_recovery(workload, tmp_path):
     pytest.importorskip("matplotlib")
@@ -183,10 +180,7 @@ def test_a_recovery_event_verifies_the_state_and_leaves_only_the_logs(tmp_path):
     assert sorted(path.name for path in tmp_path.glob("*/*/*")) == ["n1.log", "n2.log", "n3.log"]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "row", ["price", *(pytest.param(each, marks=pytest.mark.soak) for each in ("edit", "plugin", "small"))]
-)
+@pytest.mark.parametrize("row", ["price", "edit", "plugin", "small"])
 def test_a_deployment_row_finishes_its_rollout_and_leaves_only_the_logs(row, tmp_path):
     arguments = row, "--orders=200", "--digest=0.2", "--logs=logs", f"--checkout={ROOT}"
     command = [*script("state.deployments"), *arguments]
@@ -203,7 +197,6 @@ def test_a_deployment_row_finishes_its_rollout_and_leaves_only_the_logs(row, tmp
     assert sorted(path.name for path in tmp_path.glob("*/*/*")) == ["n1.log", "n2.log", "n3.log", "timeline.log"]
 
 
-@pytest.mark.soak
 def test_the_sizing_benchmark_finds_the_difference_and_leaves_no_files(tmp_path):
     command = [*script("state.sizing"), "--orders=200", "--deploy", "--limit=60"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
@@ -212,7 +205,6 @@ def test_the_sizing_benchmark_finds_the_difference_and_leaves_no_files(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.soak
 def test_the_database_events_copy_a_snapshot_raise_an_alarm_and_leave_no_files(tmp_path):
     events = "scan", "comparison", "snapshot", "starts", "crash", "member", "alarm"
     command = [*script("state.database"), "--mib=1", "--only", *events]

@@ -156,7 +156,7 @@ def writing(ledger):
             is_done.set()
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_compose_starts_a_cluster_and_its_recipes_lose_no_write(compose, monkeypatch):
     build, up, health, copy_certificate = re.findall(r"(?m)^#   (docker .*)$", COMPOSE)
     recipes = [re.findall(r"(?m)^\$ (.*)$", block) for block in blocks("console", "containers.md") if "docker" in block]

@@ -22,12 +22,11 @@ from tests.support.readme import blocks, command, make_shell, transcript
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SCRIPT = "<img src=x onerror=document.title='hit'>`code`"
 
 
-@pytest.mark.long
 def test_the_guide(tmp_path, stack):
     shell, port = make_shell(tmp_path), free_base_port()
     line = f"{command('raftctl dev --machine coordinator')} --base-port {port} --nodes 1"
@@ -42,7 +41,6 @@ def test_the_guide(tmp_path, stack):
     assert "0 3 * * * in Europe/Berlin" in run(shell(command("raftctl jobs")), tmp_path).stdout
 
 
-@pytest.mark.long
 def test_a_coordinator_without_a_file_is_backed_up_and_restored(tmp_path, stack):
     rpc, admin, client = free_ports(3)
     keys = f"servers=127.0.0.1:{rpc} rpc_port={rpc} http_server_port={admin} client_port={client}".split()
@@ -69,8 +67,6 @@ def fail_a_job(cluster, queue):
     cluster.jobs.fail(job.id, job.token, f"error {SCRIPT}")
 
 
-@pytest.mark.long
-@pytest.mark.soak
 def test_on_the_dashboard_a_monitor_sees_no_error_and_an_operator_retries_all(tmp_path, stack):
     browser = stack.enter_context(chromium(tmp_path / "profile"))
     tokens = {"monitor": "m" * 16, "admin": "a" * 16}
@@ -101,7 +97,6 @@ def test_on_the_dashboard_a_monitor_sees_no_error_and_an_operator_retries_all(tm
     assert (cluster.jobs.overview()[0].waiting, browser.errors()) == (51, [])
 
 
-@pytest.mark.long
 def test_the_dashboard_shows_the_parts_and_keeps_text_as_text(tmp_path, stack):
     browser = stack.enter_context(chromium(tmp_path / "profile"))
     servers = make_servers(tmp_path, "state_machine=coordinator", *CALM, count=1, port_key="client_port")

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.process
 LOGIN = "login ann correct horse"
 
 
+@pytest.mark.full
 def test_the_counter_has_all_that_our_own_ports_have(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     servers = three_servers(tmp_path, "state_machine=counter", port_key="counter_port")
     ports, certs = free_ports(6), tmp_path / "certs"

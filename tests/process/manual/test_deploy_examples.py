@@ -181,7 +181,7 @@ def wait_until_ready(engine, *pods):
     wait_until(lambda: all(passes(engine, each, "readinessProbe") for each in pods), "the pods are ready")
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_stateful_set_survives_restarts_and_a_lost_volume_and_grows(engine, tmp_path):
     authority = make_authority()
     issue(tmp_path / "secret", authority, 1)
@@ -236,9 +236,8 @@ print(connect(Bank, sys.argv[1], tls_dir=sys.argv[2]).deposit("ann", 20))
 """
 
 
-@pytest.mark.parametrize(
-    "machine", ["bank:Bank", *(pytest.param(each, marks=pytest.mark.long) for each in ("kv", "coordinator"))]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("machine", ["bank:Bank", "kv", "coordinator"])
 def test_each_state_machine_serves_clients_in_another_namespace(engine, tmp_path, machine):
     issue(tmp_path / "secret", make_authority(), 1)
     pods = [pod(tmp_path, number, machine) for number in range(STATEFUL_SET["replicas"])]
@@ -330,7 +329,7 @@ class RealPods(Kubectl):
         self.start(container, step=100)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_rollout_deploys_code_whose_standbys_are_not_ready(engine, tmp_path):
     issue(tmp_path / "secret", make_authority(), 1)
     pods = RealPods(engine)
@@ -344,6 +343,7 @@ def test_the_rollout_deploys_code_whose_standbys_are_not_ready(engine, tmp_path)
 # -- the image
 
 
+@pytest.mark.full
 def test_the_health_check_finds_a_server_that_listens_on_one_address(engine, tmp_path):
     server = Container("n1", {"http_proxy": "http://127.0.0.1:1"}, {"/data": (tmp_path / "data", False)})
     address = engine.address(server.name)
@@ -363,6 +363,7 @@ def test_the_health_check_finds_a_server_that_listens_on_one_address(engine, tmp
     assert checked.returncode == 1 and "belongs to no cluster" in checked.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("moment", ["before Python imports Twisted", "while the server waits for an address"])
 def test_process_1_stops_during_its_start(engine, tmp_path, moment):
     env = {"TXRAFT_INTERFACE": "unpublished", "TXRAFT_SERVERS": "unpublished", "TXRAFT_ACCEPT_NO_TLS": "yes"}
@@ -396,7 +397,7 @@ def service(directory, name, machine="kv"):
     return container
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_compose_file_makes_a_cluster_that_survives_a_kill_of_all_containers(engine, tmp_path):
     setup, *servers = (service(tmp_path, name) for name in ("setup", "n1", "n2", "n3"))
     for each in servers:
@@ -432,7 +433,7 @@ print(connect(Tickets, sys.argv[1], tls_dir="/setup/certs/client").book(sys.argv
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_compose_file_serves_the_class_of_the_tutorial_at_its_published_ports(engine, tmp_path):
     setup, *servers = (service(tmp_path, name, "tickets:Tickets") for name in ("setup", "n1", "n2", "n3"))
     (app := tmp_path / "app").mkdir()
@@ -459,6 +460,7 @@ def test_the_compose_file_serves_the_class_of_the_tutorial_at_its_published_port
 # -- the files of `raftctl init`
 
 
+@pytest.mark.full
 def test_the_ports_are_open_at_a_name_with_only_an_ipv6_address(engine, tmp_path):
     server = Container("n1", {}, {"/data": (tmp_path / "data", False)})
     if engine.run(server, shutil.which("ip"), "address", "add", "fd00::6", "dev", "lo", "nodad").returncode:
@@ -523,7 +525,7 @@ def install(tmp_path, script):
     return done
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_install_script_gives_the_server_an_empty_disk_after_a_plain_su(tmp_path):
     done = install(tmp_path, INSTALLING_ON_A_DISK)
     assert re.findall(r"owner (\w+)", done.stdout) == ["root", "txraft", "root"]
@@ -531,7 +533,7 @@ def test_the_install_script_gives_the_server_an_empty_disk_after_a_plain_su(tmp_
     assert done.stdout.endswith('RequiresMountsFor="/var/100%% disk"\n[Service]\nReadWritePaths="-/var/100%% disk"\n')
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_install_script_replaces_nothing(tmp_path):
     done = install(tmp_path, INSTALLING)
     assert done.stdout.count("enable --now txraft txraft-backup.timer") == 2
@@ -548,6 +550,7 @@ def line_of(unit, key, directory):
     return re.sub("/etc/txraft|/var/lib/txraft-backups", shlex.quote(str(directory)), line)
 
 
+@pytest.mark.full
 @needs_linux("the socket of systemd")
 def test_the_units_start_reload_back_up_and_stop_a_server(tmp_path, shell, stack, monkeypatch):
     rpc_port, port, http_port = free_ports(3)
@@ -585,7 +588,7 @@ def send(job, original=send):
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_worker_unit_finishes_its_running_job_when_it_is_stopped(tmp_path, shell, stack):
     unit = "txraft-worker.service"
     rpc_port, port = free_ports(2)

@@ -36,6 +36,7 @@ def all_pages(get, query="limit=7"):
     return found
 
 
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:Using `httpx` with")
 def test_the_service_in_memory(monkeypatch):
     from fastapi.testclient import TestClient
@@ -135,8 +136,8 @@ class Hotels:
         assert not any("Traceback" in (copy.directory / "output").read_text() for copy in self.copies)
 
 
+@pytest.mark.full
 @pytest.mark.process
-@pytest.mark.long
 def test_a_kill_a_migration_a_repair_and_an_export(tmp_path, stack, capsys):
     hotels = Hotels(tmp_path, stack, 1)
     booked = {hotels.book(room, wish(room, 0)): wish(room, 0) for room in ROOMS}
@@ -167,8 +168,8 @@ def test_a_kill_a_migration_a_repair_and_an_export(tmp_path, stack, capsys):
     assert (path.read_bytes(), other.exists()) == (content, False)
 
 
+@pytest.mark.full
 @pytest.mark.process
-@pytest.mark.soak
 def test_each_booking_counts_once_through_kills_and_a_rolling_migration(tmp_path, stack):
     hotels, booked, refused, is_over = Hotels(tmp_path, stack, 3), {}, [], []
 

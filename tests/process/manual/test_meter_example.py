@@ -10,7 +10,7 @@ import pytest
 from tests.support.deployed import deploy, stop
 from tests.support.processes import DEADLINE_S, ROOT, connected, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 PLUGIN = "twisted/plugins/meter_plugin.py"
 OLD = (ROOT / "examples" / "meter" / PLUGIN).read_text()
@@ -68,7 +68,8 @@ def wait_for_pushes(clients):
     wait_until(lambda: all(len(pushed) >= goal for pushed, goal in goals), "each server pushes")
 
 
-@pytest.mark.parametrize("crashes", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.full
+@pytest.mark.parametrize("crashes", [False, True])
 def test_subscribers_get_only_totals_of_the_active_code_in_a_rollout(tmp_path, crashes):
     with contextlib.ExitStack() as stack:
         servers = deploy(tmp_path, stack, source=None, settings=["state_machine=meter"], prepare=prepare)

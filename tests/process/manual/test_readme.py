@@ -96,6 +96,7 @@ def redis_cli(line: str, port: int) -> str:
         return "OK" if reply is True else f'"{reply}"'
 
 
+@pytest.mark.gate
 @pytest.mark.process
 def test_one_server_answers_by_hand_and_to_redis_clients(shell: Shell, tmp_path: pathlib.Path) -> None:
     kv_port, rpc_port, http_port = free_ports(3)
@@ -208,6 +209,7 @@ def test_the_counter_counts(shell: Shell, tmp_path: pathlib.Path) -> None:
         assert ask(port, "many").startswith("ERROR expected a number")
 
 
+@pytest.mark.gate
 @pytest.mark.process
 def test_the_bank_is_served(shell: Shell, tmp_path: pathlib.Path) -> None:
     port, rpc_port = free_ports(2)
@@ -223,6 +225,7 @@ def test_the_bank_is_served(shell: Shell, tmp_path: pathlib.Path) -> None:
     assert sorted(os.listdir(tmp_path)) == before, "the checkout's root stays as it was"
 
 
+@pytest.mark.gate
 @pytest.mark.process
 def test_a_configuration_is_checked_and_state_machines_are_listed(shell: Shell, tmp_path: pathlib.Path) -> None:
     before = sorted(os.listdir(tmp_path))

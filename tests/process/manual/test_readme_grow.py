@@ -97,8 +97,8 @@ def machines(shell: Shell, tmp_path: pathlib.Path, stack: contextlib.ExitStack) 
     return machines
 
 
+@pytest.mark.gate
 @pytest.mark.process
-@pytest.mark.long
 def test_a_cluster_grows_and_shrinks(machines: Machines) -> None:
     wait_until(lambda: machines.answers("raftctl health --server").startswith("Healthy"), "all have caught up")
     machines.init("raftctl init 10.0.0.4")
@@ -126,8 +126,8 @@ def test_a_cluster_grows_and_shrinks(machines: Machines) -> None:
     assert "OK apple" in [machines.kv(number, "get fruit") for number in (1, 4)]
 
 
+@pytest.mark.full
 @pytest.mark.process
-@pytest.mark.long
 def test_lost_and_moved_servers_come_back(machines: Machines) -> None:
     machines.do("raftctl snapshot --config")
     machines.do("raftctl snapshot 10.0.0.3")

@@ -32,7 +32,7 @@ from txraft.admin.cli import raftctl
 from txraft.config.plugins import find_state_machine
 from txraft.errors import WrongVersion
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 NO_DIGESTS = "machine.py", "(IStateMachine, IComparedMachine)", "(IStateMachine)"
 NEXT_RELEASE = "machine.py", "MAX_SECONDS = 3600", "MAX_SECONDS = 60"
@@ -90,7 +90,6 @@ def test_its_own_tests_pass_under_trial(tmp_path):
     assert (done.returncode, "PASSED (successes=" in done.stdout) == (0, True), done.stdout
 
 
-@pytest.mark.long
 def test_the_page_runs_it(tmp_path):
     install(tmp_path)
     shell, port = make_shell(tmp_path), free_base_port()
@@ -119,7 +118,6 @@ def test_raftctl_dev_names_the_key_for_the_port(tmp_path, base, advice):
     assert done.returncode and "the key registry_port" in last and advice in last
 
 
-@pytest.mark.soak
 @with_and_without_digests
 def test_a_rollout_and_a_crash_keep_the_leases(start, edits):
     wait_for_health(servers := start(3, *edits))
@@ -159,7 +157,6 @@ def claim_with_key(server, seconds, key):
         return json.load(connection.getresponse())
 
 
-@pytest.mark.long
 def test_lookups_continue_while_the_snapshot_format_changes_and_a_repeated_claim_runs_once(start):
     wait_for_health(servers := start(3, SLOW_SNAPSHOT))
     lease = ask(servers[0], "printer", 600)
@@ -223,7 +220,6 @@ async def spike(servers, capacity):
     return 2 * statistics.mean(answered[: len(during)]), statistics.mean(answered[len(during) :])
 
 
-@pytest.mark.soak
 def test_it_stays_useful_during_a_spike_and_afterwards(start):
     wait_for_health(servers := start(3, SLOW))
     capacity = asyncio.run(capacity_of(servers))
@@ -232,7 +228,6 @@ def test_it_stays_useful_during_a_spike_and_afterwards(start):
     assert during > 0.7 and afterwards > 0.8
 
 
-@pytest.mark.long
 @with_and_without_digests
 def test_a_mistake_is_undone_after_a_crash_and_a_release(start, edits):
     wait_for_health(servers := start(1, *edits))
@@ -311,7 +306,6 @@ def test_each_port_has_the_tls_that_the_plugin_chose(start, tmp_path, plugin):
     assert is_answered(modes["off"], None)
 
 
-@pytest.mark.long
 def test_a_forgotten_digest_method_stops_no_server(start):
     wait_for_health(servers := start(2, ("machine.py", 'digest_method = "1"', "")))
     assert "Replicas: equal at" in servers[0].raftctl("check").stdout

@@ -12,7 +12,7 @@ from txraft.client import connect
 from txraft.errors import OutcomeUnknown
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_an_order_that_is_repeated_after_an_unknown_outcome_counts_once(tmp_path, stack):
     source, loop = (block for block in blocks("python", "clients.md") if "order_id" in block)
     [server] = deploy(tmp_path, stack, 1, source, ("state_machine=bank:Shop",))

@@ -17,7 +17,7 @@ import pytest
 from tests.support.processes import DEADLINE_S, ROOT, free_ports, started, wait_until
 from tests.support.real_servers import three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 DYING = """
 import os, signal, payments
@@ -103,7 +103,6 @@ def test_an_order_survives_a_kill_after_its_charge_and_one_after_its_refund(tmp_
         assert "Traceback" not in (copy.directory / "output").read_text()
 
 
-@pytest.mark.soak
 def test_the_books_agree_with_all_orders_after_kills_of_three_copies(tmp_path):
     rng, cents, shipped = random.Random(1), {}, set()
     with contextlib.ExitStack() as stack:

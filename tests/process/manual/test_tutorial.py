@@ -21,7 +21,7 @@ def test_the_tutorial_installs_extras_that_exist():
     assert set(extras.split(",")) <= set(setup["options.extras_require"])
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.process
 def test_the_tutorial_does_what_it_shows(tmp_path, stack):
     directory = tmp_path / "box-office"

@@ -99,7 +99,7 @@ def test_the_plugin_of_the_tutorial_is_the_example():
     assert code == example
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_plugin_tutorial_does_what_it_shows(tmp_path, shell, stack):
     (directory := tmp_path / "tickets").mkdir()
     operator = Operator(directory, shell)

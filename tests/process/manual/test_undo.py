@@ -9,8 +9,6 @@ import pytest
 from tests.support.deployed import deploy, stop
 from tests.support.processes import RAFTCTL, ROOT, run
 
-pytestmark = pytest.mark.long
-
 GOOD = """
 from txraft import Machine, command
 from txraft.parts import Database
@@ -27,6 +25,7 @@ BAD = GOOD + '        self.db.execute("UPDATE orders SET name = ?", (name,))\n'
 SETTINGS = "state_machine=bank:Office", "min_election_timeout=1000", "max_election_timeout=2000"
 
 
+@pytest.mark.full
 def test_the_deleted_orders_and_the_overwritten_names_come_back(tmp_path):
     def raftctl(*words):
         done = run([*RAFTCTL, *words], servers[0].directory)

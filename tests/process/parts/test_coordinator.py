@@ -22,7 +22,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, environment, free_ports
 from txraft.client import AsyncClient, connect
 from txraft.parts import Coordinator
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 STUBBORN = """
 trap 'echo TERM >> signals' TERM
@@ -100,14 +100,14 @@ def test_the_command_gets_input_files_and_token_and_raftctl_adds_nothing(server,
         assert cluster.locks.owner("plain") is None
 
 
-@pytest.mark.parametrize("given", [[], pytest.param(["LC_CTYPE=C", "LINES=a\r\nb"], marks=pytest.mark.long)])
+@pytest.mark.parametrize("given", [[], ["LC_CTYPE=C", "LINES=a\r\nb"]])
 def test_under_cron_the_command_gets_no_locale_from_python(server, tmp_path, given):
     given = [*given, f"PYTHONPATH={environment()['PYTHONPATH']}"]
     line = ["env", "-i", *given, *lock(server, "cron", "--", "/usr/bin/env", "-0", "-u", "TXRAFT_TOKEN")]
     assert sorted(subprocess.check_output(line, timeout=DEADLINE_S).decode().split("\0")[:-1]) == sorted(given)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_command_and_daemon_end_before_the_lease_of_a_killed_or_stopped_raftctl(server, tmp_path, stack, number):
     raftctl, processes = start_stubborn(server, tmp_path, stack)
     raftctl.send_signal(number)
@@ -119,7 +119,6 @@ def test_command_and_daemon_end_before_the_lease_of_a_killed_or_stopped_raftctl(
         assert raftctl.wait(DEADLINE_S) == 124
 
 
-@pytest.mark.long
 def test_raftctl_ends_the_command_of_a_killed_watchdog(server, tmp_path, stack):
     raftctl, processes = start_stubborn(server, tmp_path, stack, "30s")
     processes[0].parent().kill()
@@ -127,7 +126,6 @@ def test_raftctl_ends_the_command_of_a_killed_watchdog(server, tmp_path, stack):
     assert [*map(is_gone, processes)] == [True, True]
 
 
-@pytest.mark.long
 def test_the_command_ends_when_no_server_answers(tmp_path, stack):
     [server] = start_healthy(coordinators(tmp_path, 1), stack)
     raftctl, processes = start_stubborn(server, tmp_path, stack)
@@ -137,7 +135,6 @@ def test_the_command_ends_when_no_server_answers(tmp_path, stack):
     assert "and ended the command: cannot connect to" in (tmp_path / "output").read_text()
 
 
-@pytest.mark.long
 def test_a_signal_reaches_the_command_and_nothing_of_it_outlives_the_lock(server, tmp_path, stack):
     script = "sleep 600 & echo $! > child; wait"
     raftctl = stack.enter_context(started(lock(server, "signal", "--", "sh", "-c", script), tmp_path))
@@ -159,7 +156,6 @@ def test_a_signal_reaches_the_command_and_nothing_of_it_outlives_the_lock(server
     assert not (tmp_path / "ran").exists()
 
 
-@pytest.mark.long
 def test_the_command_reads_the_terminal_and_gets_ctrl_c_once(server, tmp_path):
     program = (
         "import signal, sys; signal.pthread_sigmask(signal.SIG_BLOCK, [2]); print('got', input(), flush=True); "
@@ -190,7 +186,6 @@ def test_one_of_three_runs_in_a_period_and_a_missing_program_uses_no_turn(server
     assert (tmp_path / "output").read_text() == "ran\n"
 
 
-@pytest.mark.long
 def test_a_wrong_port_or_script_is_explained(server, tmp_path):
     for port, said in ((server.client_port, "admin port"), (*free_ports(1), "Cannot connect")):
         done = run([*RAFTCTL, "lock", "a", "--server", f"127.0.0.1:{port}", "--", "true"], tmp_path)
@@ -214,7 +209,7 @@ def harm_leader(servers, stack, pauses: bool) -> None:
         leader.process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.parametrize(("count", "rounds"), [(100, 1), pytest.param(2000, 8, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("count", "rounds"), [(100, 1), (2000, 8)])
 def test_no_job_is_lost_or_finished_twice_while_leaders_and_workers_fail(tmp_path, stack, count, rounds):
     servers = start_healthy(coordinators(tmp_path), stack)
     addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers)
@@ -253,7 +248,7 @@ def test_no_job_is_lost_or_finished_twice_while_leaders_and_workers_fail(tmp_pat
         assert start_healthy(servers, stack)[0].raftctl("check").returncode == 0
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(12, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rounds", [1, 12])
 def test_three_raftctl_never_overlap_while_servers_and_holders_fail(tmp_path, stack, rounds):
     """Each command writes its token for as long as it runs. So the tokens in the file must never decrease."""
     servers, rng = coordinators(tmp_path), random.Random(1)

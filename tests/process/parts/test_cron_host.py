@@ -14,7 +14,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, environment, free_ports
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 def coordinators(directory, count=1):
@@ -38,7 +38,6 @@ def test_a_client_puts_a_job_and_its_run_is_recorded(tmp_path, stack):
         assert (cluster.locks.last_run("backup").status, cluster.locks.owner("backup")) == (3, None)
 
 
-@pytest.mark.soak
 def test_a_clients_certificate_and_password_are_enough_and_open_no_admin_port(tmp_path, stack):
     [server] = coordinators(tmp_path)
     for words in ([server.id], ["--client", "cron"], ["--operator", "olga"]):
@@ -70,7 +69,6 @@ def test_a_clients_certificate_and_password_are_enough_and_open_no_admin_port(tm
     assert not (tmp_path / "ran").exists()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_holder_and_waiter_outlive_the_only_server_that_they_were_told(tmp_path, stack, number):
     leader, other, _ = start_healthy(coordinators(tmp_path, 3), stack)

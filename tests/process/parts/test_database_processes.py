@@ -19,7 +19,7 @@ from txraft.client import AsyncClient, connect
 from txraft.parts import ConstraintError
 from txraft.parts.database.exporting import export
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 SOURCE = pathlib.Path(stored.__file__).read_text()
 SETTINGS = "state_machine=bank:Shop", "min_election_timeout=1000", "max_election_timeout=2000"
@@ -128,7 +128,6 @@ def outsider(directory, stack, *lines):
     return server
 
 
-@pytest.mark.soak
 def test_servers_catch_up_by_snapshot_under_load_and_a_watch_sees_rows(tmp_path, stack):
     servers = deploy(tmp_path, stack, source=SOURCE, settings=SETTINGS + SNAPSHOTS)
     orders = Orders(stack, servers)
@@ -157,7 +156,6 @@ def test_servers_catch_up_by_snapshot_under_load_and_a_watch_sees_rows(tmp_path,
     assert asyncio.run(asyncio.wait_for(watch(), DEADLINE_S)) == count + 1
 
 
-@pytest.mark.soak
 def test_a_full_disk_stops_one_server_with_advice_and_the_others_go_on(tmp_path, stack):
     data = tmp_path / "small"
     data.mkdir()
@@ -187,7 +185,6 @@ def test_a_full_disk_stops_one_server_with_advice_and_the_others_go_on(tmp_path,
     assert_equal([*servers, full])
 
 
-@pytest.mark.soak
 def test_a_rolling_deployment_migrates_the_tables_under_load(tmp_path, stack):
     old, _, new = SOURCE.partition("class Shop2(Shop):")
     servers = deploy(tmp_path, stack, source=old, settings=SETTINGS)
@@ -208,7 +205,6 @@ def test_a_rolling_deployment_migrates_the_tables_under_load(tmp_path, stack):
     assert_equal(servers)
 
 
-@pytest.mark.soak
 def test_different_rows_are_noticed_and_rebuilt_and_a_backup_restores(tmp_path, stack):
     odd_source = "import os\n" + SOURCE.replace(
         "(customer, amount % 2**62", "(customer, os.path.exists('odd') + amount"

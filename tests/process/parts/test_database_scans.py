@@ -11,7 +11,7 @@ from tests.support.processes import DEADLINE_S, wait_until
 from txraft.client import connect
 from txraft.deploy.replicas.digests import INLINE_VALUES
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 SOURCE = pathlib.Path(faulty_rows.__file__).read_text()
 SETTINGS = "state_machine=bank:Stock", "min_election_timeout=1000", "max_election_timeout=2000"

@@ -20,7 +20,7 @@ from tests.support.processes import DEADLINE_S, started, wait_until
 from tests.support.real_servers import three_servers
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 HEAD = f"""
@@ -126,7 +126,6 @@ def begun(directory: pathlib.Path) -> list[str]:
     return re.findall(r"job (\w+)$", (directory / "output").read_text(), re.MULTILINE)
 
 
-@pytest.mark.soak
 def test_batches_lose_no_job_while_workers_and_servers_are_killed(site: Site, tmp_path: pathlib.Path) -> None:
     def has_reached(count: int) -> bool:
         workers[:] = [each if each.poll() is None else site.run(BATCH_WORKER) for each in workers]
@@ -147,7 +146,6 @@ def test_batches_lose_no_job_while_workers_and_servers_are_killed(site: Site, tm
     assert begun(tmp_path).count("poison") <= 1
 
 
-@pytest.mark.soak
 def test_a_killed_idle_worker_neither_keeps_a_job_nor_uses_its_attempt(site: Site) -> None:
     site.servers[2].start(site.stack)
     mails, worker = site.shop.mails, site.run(BATCH_WORKER.replace("seconds=3", "seconds=30"))
@@ -171,7 +169,6 @@ for job in shop.mails.work():
 """
 
 
-@pytest.mark.soak
 def test_a_job_runs_once_although_the_leader_falls_silent(site: Site, tmp_path: pathlib.Path) -> None:
     def leads(server) -> bool:
         return re.findall(r"(\w+) in term \d+, leader", (server.directory / "output").read_text())[-1:] == ["leader"]

@@ -24,8 +24,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, environment, wait_until
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.cold]
-soak = pytest.mark.soak
+pytestmark = [pytest.mark.process, pytest.mark.full, pytest.mark.cold]
 
 COUNTER = """
 import os, signal, sys
@@ -161,7 +160,6 @@ def test_a_signal_to_the_process_group_arrives_once(locked, stack):
     assert (process.stdout.read(), process.wait(DEADLINE_S)) == ("got SIGTERM and no more\n", 0)
 
 
-@soak
 @pytest.mark.parametrize("own_group", [[], ["own"]])
 @pytest.mark.parametrize("receiver", ["raftctl", "group", "each process", "raftctl and watchdog"])
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP", "SIGALRM"])
@@ -175,7 +173,6 @@ def test_each_signal_arrives_once(locked, stack, name, receiver, own_group):
     assert (process.stdout.read(), process.wait(DEADLINE_S)) == (f"got {name} and no more\n", 0)
 
 
-@soak
 @pytest.mark.parametrize("own_group", [[], ["own"]])
 @pytest.mark.parametrize(("key", "name"), [(CTRL_C, "SIGINT"), (CTRL_BACKSLASH, "SIGQUIT"), (CTRL_Z, "SIGTSTP")])
 def test_a_key_sends_its_signal_once_and_the_command_decides(shell, before, tmp_path, key, name, own_group):
@@ -186,7 +183,6 @@ def test_a_key_sends_its_signal_once_and_the_command_decides(shell, before, tmp_
     assert (status, f"got {name} and no more" in text) == (0, True), text
 
 
-@soak
 @pytest.mark.parametrize("wrapper", ["", "timeout 600"])
 @pytest.mark.parametrize(("key", "status"), [(CTRL_C, 130), (CTRL_BACKSLASH, 131)])
 def test_a_key_ends_the_command(shell, before, wrapper, key, status):
@@ -195,7 +191,6 @@ def test_a_key_ends_the_command(shell, before, wrapper, key, status):
     assert shell.status()[0] == status
 
 
-@soak
 @pytest.mark.parametrize("wrapper", ["", "timeout 600", OWN_GROUP], ids=["plain", "timeout", "own group"])
 @pytest.mark.parametrize("pipe", ["", "| cat"])
 def test_the_command_reads_the_terminal_and_follows_ctrl_z_and_fg(shell, before, wrapper, pipe):
@@ -235,7 +230,6 @@ def test_fg_works_if_the_command_asks_for_the_terminal_before_the_watchdog_has_s
     assert "got two" in shell.shows("prompt> ")
 
 
-@soak
 @pytest.mark.parametrize("wrapper", ["", "timeout 600"])
 def test_ctrl_z_stops_the_command_and_bg_continues_it(shell, before, wrapper):
     shell.start(f"{shlex.join(before)} {wrapper} {SLEEP}")
@@ -253,7 +247,6 @@ def test_ctrl_z_stops_the_command_and_bg_continues_it(shell, before, wrapper):
     shell.shows("end=143")
 
 
-@soak
 def test_a_command_that_stops_itself_gives_the_shell_back(shell, before):
     shell.start(f"{shlex.join(before)} sh -c 'echo ready; kill -STOP $$; exit 5'")
     assert "Stopped" in shell.status()[1]
@@ -261,7 +254,6 @@ def test_a_command_that_stops_itself_gives_the_shell_back(shell, before):
     assert shell.status()[0] == 5
 
 
-@soak
 def test_a_stopped_command_is_ended_before_its_lease(shell, locked):
     shell.start(f"{shlex.join(locked).replace('--lease 1h', '--lease 4s')} {SLEEP}")
     shell.type(CTRL_Z)
@@ -271,7 +263,6 @@ def test_a_stopped_command_is_ended_before_its_lease(shell, locked):
     shell.shows("end=124|Exit 124")
 
 
-@soak
 def test_ctrl_z_and_ctrl_c_work_while_raftctl_waits(shell, locked, server, tmp_path):
     with connect(Coordinator, f"127.0.0.1:{server.client_port}") as cluster, cluster.locks.hold(tmp_path.name):
         shell.type(shlex.join(["bash", "-c", f"{shlex.join(locked)} true; echo next"]) + "\n")
@@ -288,7 +279,6 @@ def test_ctrl_z_and_ctrl_c_work_while_raftctl_waits(shell, locked, server, tmp_p
     assert (status, "next" in text) == (130, False)
 
 
-@soak
 def test_as_the_leader_of_a_session_the_command_ignores_ctrl_z_and_ends_at_a_hangup(before, tmp_path, stack):
     """As with `ssh -t`. No shell could continue the command."""
     terminal = Terminal([*before, *shlex.split(READ)], tmp_path, stack)
@@ -301,7 +291,6 @@ def test_as_the_leader_of_a_session_the_command_ignores_ctrl_z_and_ends_at_a_han
     assert terminal.process.wait(DEADLINE_S) == -signal.SIGHUP
 
 
-@soak
 def test_a_closed_terminal_ends_the_command(before, tmp_path, stack):
     terminal = Terminal([*before, *shlex.split(SLEEP)], tmp_path, stack)
     terminal.shows("ready")
@@ -309,7 +298,6 @@ def test_a_closed_terminal_ends_the_command(before, tmp_path, stack):
     assert terminal.process.wait(DEADLINE_S) == -signal.SIGHUP
 
 
-@soak
 @pytest.mark.parametrize("name", ["INT", "QUIT", "TERM", "KILL", "SEGV", "PIPE", "RTMIN"])
 def test_raftctl_dies_of_the_signal_of_its_command_and_dumps_no_core(locked, tmp_path, name):
     script = f"ulimit -c unlimited; exec {shlex.join(locked)} sh -c 'ulimit -c 0; kill -{name} $$'"
@@ -317,12 +305,10 @@ def test_raftctl_dies_of_the_signal_of_its_command_and_dumps_no_core(locked, tmp
     assert (done.returncode, [*tmp_path.iterdir()]) == (-signal.Signals[f"SIG{name}"], [])
 
 
-@soak
 def test_a_status_that_looks_like_a_signal_stays_a_status(locked):
     assert subprocess.run([*locked, "sh", "-c", "exit 130"], env=environment(), check=False).returncode == 130
 
 
-@soak
 def test_the_command_inherits_the_ignored_and_the_blocked_signals(locked):
     def masks(before):
         line = ["env", "--ignore-signal=HUP,INT,TERM,USR1", "--block-signal=USR2", *before, "grep", "^Sig[BI]"]

@@ -22,7 +22,7 @@ from txraft.server.embedded.embedding import LoopReactor, RaftService
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import User, UserChange
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 def settings(directory: pathlib.Path, count: int = 1) -> list[dict[str, Any]]:
@@ -197,7 +197,6 @@ def test_a_reader_can_query_a_part_and_not_change_it(tmp_path: pathlib.Path) -> 
     asyncio.run(main())
 
 
-@pytest.mark.long
 def test_a_blocking_client_reaches_the_cluster_while_its_embedded_server_is_blocked(tmp_path: pathlib.Path) -> None:
     own, *others = settings(tmp_path, 3)
     is_over = threading.Event()

@@ -12,7 +12,7 @@ from tests.support.processes import free_ports, started
 from tests.support.real_servers import Server
 from txraft.admin.cli.certs import write_certificates
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 HEAD = """
 import contextlib, os, sys, threading, time
@@ -127,6 +127,5 @@ print(locks.size())
 """
 
 
-@pytest.mark.soak
 def test_a_busy_process_holds_ten_thousand_locks_with_one_more_thread(tmp_path, stack) -> None:
     assert output_of(MANY, tmp_path, stack) == ["10000 10000 2", "0"]

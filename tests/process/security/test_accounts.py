@@ -12,7 +12,7 @@ from tests.support.accounts import AS_NOBODY, NOBODY, exchange, needs_second_acc
 from tests.support.processes import RAFTCTL, ROOT, TWISTD, free_base_port, free_ports, run, started, wait_until
 from txraft.sessions.passwords import PasswordHash
 
-pytestmark = [pytest.mark.process, needs_second_account]
+pytestmark = [pytest.mark.process, pytest.mark.full, needs_second_account]
 
 REFUSAL = "the account nobody may not use port {}, which serves only the server's account and root. Run as root, or "
 PASSWORD = "correct horse"
@@ -117,7 +117,6 @@ with connect(Bank, sys.argv[1], **dict(zip(["user", "password"], sys.argv[2:])))
 """
 
 
-@pytest.mark.long
 def test_the_clients_of_a_typed_class_show_the_refusal_until_they_can_log_in(tmp_path, stack):
     server = Server(tmp_path, stack, "state_machine=bank:Bank client_port={} api_port={}")
     port, api_port, _ = server.ports
@@ -136,7 +135,6 @@ def test_the_clients_of_a_typed_class_show_the_refusal_until_they_can_log_in(tmp
     assert http(NOBODY, api_port, "/call/balance?account=ann").split()[1] == "401"
 
 
-@pytest.mark.long
 def test_a_token_admits_another_account_to_the_admin_port(tmp_path, stack):
     (tmp_path / "token").write_text("0123456789abcdef")
     (tmp_path / "token").chmod(0o600)
@@ -145,14 +143,12 @@ def test_a_token_admits_another_account_to_the_admin_port(tmp_path, stack):
         assert http(NOBODY, server.admin_port, "/v1/status", header=header).split()[1] == status
 
 
-@pytest.mark.long
 def test_accept_no_tls_admits_every_account(tmp_path, stack):
     server = Server(tmp_path, stack, "kv_port={} accept_no_tls=yes")
     assert redis(NOBODY, server.ports[0], "set fruit apple") == ["+OK"]
     assert http(NOBODY, server.admin_port, "/v1/status").split()[1] == "200"
 
 
-@pytest.mark.long
 def test_the_account_that_counts_is_the_one_after_twistd_uid(tmp_path, stack):
     # The capabilities stay, because the checkout may be private.
     before = "setpriv", "--securebits=+no_setuid_fixup"
@@ -164,7 +160,6 @@ def test_the_account_that_counts_is_the_one_after_twistd_uid(tmp_path, stack):
     assert "Run as nobody" in refusal
 
 
-@pytest.mark.long
 def test_a_server_of_another_account_is_told_why_and_does_not_degrade_the_cluster(tmp_path, stack):
     server = Server(tmp_path, stack, "kv_port={} auto_join=yes")
     (other := tmp_path / "other").mkdir()
@@ -245,7 +240,6 @@ def test_a_plugins_ports_are_closed_to_another_account_unless_declared_open(tmp_
     ]
 
 
-@pytest.mark.long
 def test_a_system_that_cannot_name_peers_serves_everybody_and_says_so(tmp_path, stack):
     before = "unshare", "--user"
     if run([*before, "true"], tmp_path).returncode:
@@ -256,7 +250,6 @@ def test_a_system_that_cannot_name_peers_serves_everybody_and_says_so(tmp_path, 
     assert server.raftctl("health").startswith("Healthy")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("options", "reply"), [((), "-DENIED"), (("--set", "accept_no_tls=yes"), "+OK")])
 def test_raftctl_dev_is_private_unless_the_developer_sets_the_key(tmp_path, stack, options, reply):
     port = free_base_port(1)

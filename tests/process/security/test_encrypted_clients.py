@@ -30,7 +30,7 @@ from txraft.errors import TxraftError, Unavailable
 from txraft.net.client_tls import make_context
 from txraft.sessions.passwords import PasswordHash
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 BANK = ROOT / "examples" / "bank"
 
@@ -220,7 +220,6 @@ def test_refused_txt_takes_effect_without_a_signal(tmp_path: pathlib.Path, stack
     assert re.search(r"(?m)^locked out +alice$", run([*RAFTCTL, "status"], tmp_path).stdout)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("machine", "port_key"), [("kv", "kv_port"), ("bank:Bank", "client_port")])
 def test_3000_slow_handshakes_on_each_port_delay_no_write(
     tmp_path: pathlib.Path, stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch, machine: str, port_key: str
@@ -270,7 +269,6 @@ def test_3000_slow_handshakes_on_each_port_delay_no_write(
         assert were_pending
 
 
-@pytest.mark.long
 def test_raftctl_finds_the_certificate(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     made = start(tmp_path, stack)
     context = make_context(made.alice)
@@ -294,7 +292,6 @@ def test_raftctl_finds_the_certificate(tmp_path: pathlib.Path, stack: contextlib
     assert "nowhere/client.pem can't be read: No such file or directory" in missing.stderr
 
 
-@pytest.mark.long
 def test_a_removed_server_cannot_operate_the_cluster(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     made = start(tmp_path, stack)
     client_port, rpc_port, http_port = free_ports(3)
@@ -320,7 +317,6 @@ def test_a_removed_server_cannot_operate_the_cluster(tmp_path: pathlib.Path, sta
     assert refusal in raftctl("snapshot", *there)[1]
 
 
-@pytest.mark.long
 def test_raftctl_reaches_servers_that_do_not_encrypt_yet(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     [http_port, client_port, rpc_port] = free_ports(3)
     write_certificates(str(tmp_path / "certs"), [f"127.0.0.1:{rpc_port}"])

@@ -27,7 +27,7 @@ from txraft.server.assembly import read_tls_dir
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 STRANGER = "10.9.9.9:1"
 
@@ -92,6 +92,7 @@ def gets_in(server: Server, sender: str, context: ssl.SSLContext | None) -> bool
         return False
 
 
+@pytest.mark.full
 def test_the_command_in_the_documentation_writes_what_each_server_needs(tmp_path: pathlib.Path) -> None:
     shell = make_shell(tmp_path)
     for line in (command("raftctl certs 10.0.0.1:29922 10.0.0.2"), command("raftctl certs --client")):
@@ -103,6 +104,7 @@ def test_the_command_in_the_documentation_writes_what_each_server_needs(tmp_path
         assert {path.name for path in own.iterdir()} == {"ca.pem", "server.pem", "server.key"}
 
 
+@pytest.mark.full
 @needs_openssl
 def test_the_request_in_the_documentation_gives_a_certificate_that_works(tmp_path: pathlib.Path) -> None:
     """An intermediate authority signs it."""
@@ -120,6 +122,7 @@ def test_the_request_in_the_documentation_gives_a_certificate_that_works(tmp_pat
     assert [each.subject.rfc4514_string() for each in credentials.chain] == ["CN=middle"]
 
 
+@pytest.mark.full
 def test_a_forger_gets_in_without_tls(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     server = running(tmp_path, stack, with_tls=False)[0]
     assert gets_in(server, STRANGER, None)
@@ -145,6 +148,7 @@ def test_only_the_owner_of_a_certificate_gets_in(tmp_path: pathlib.Path, stack: 
         wait_until(lambda: reason in (server.directory / "output").read_text(), reason)  # noqa: B023
 
 
+@pytest.mark.full
 def test_a_server_that_poses_as_another_gets_no_message(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     servers = running(tmp_path, stack, with_tls=True)
     victim, thief = servers[:2]
@@ -166,6 +170,7 @@ def test_a_server_that_poses_as_another_gets_no_message(tmp_path: pathlib.Path, 
     wait_until(lambda: refusal in (dialler.directory / "output").read_text(), "a line in the log")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("setting", ["", "accept_no_tls=yes"])
 def test_half_open_handshakes_are_bounded(tmp_path: pathlib.Path, stack: contextlib.ExitStack, setting: str) -> None:
     [server] = three_servers(tmp_path)[:1]
@@ -221,7 +226,7 @@ def reconnect(follower: Server, leader: Server, mark: str) -> None:
     wait_until(lambda: follower.has_on_disk(mark.encode()), "the follower gets entries again")
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_new_authority_needs_no_restart(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     """After each step, the servers can make new links, and no write has failed."""
     # An election fails a write, too. With the default timeouts, a busy host has some.
@@ -269,7 +274,6 @@ def test_a_new_authority_needs_no_restart(tmp_path: pathlib.Path, stack: context
     assert writer.acknowledged == [*range(1, len(writer.acknowledged) + 1)], "a write has failed"
 
 
-@pytest.mark.long
 def test_a_running_cluster_changes_to_tls(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     servers = running(tmp_path, stack, with_tls=False)
     writer = Writer(servers)

@@ -11,7 +11,7 @@ from txraft.admin.cli import raftctl
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-pytestmark = [pytest.mark.process, pytest.mark.long, needs_openssl]
+pytestmark = [pytest.mark.process, needs_openssl]
 
 
 @pytest.fixture
@@ -20,6 +20,7 @@ def certs(tmp_path):
     return tmp_path / "certs"
 
 
+@pytest.mark.full
 def test_a_cluster_serves_with_renewed_certificates_after_the_loss_of_a_server(tmp_path, stack, certs):
     servers = first, *others = make_servers(tmp_path, "state_machine=coordinator", port_key="client_port")
     sign = ["certs", "--dir", str(certs), *(each.id for each in servers), "--client", "app", "--operator", "olga"]

@@ -13,9 +13,10 @@ from tests.support.developer import Developer
 from tests.support.processes import DEADLINE_S, ROOT, TWISTD, free_ports, started, wait_until
 from txraft.net.client_tls import own_files
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 
+@pytest.mark.full
 def test_dev_greets_a_silent_client_and_production_waits_for_its_handshake(tmp_path, stack):
     [port] = free_ports(1)
     shutil.copytree(ROOT / "examples/tickets/twisted", tmp_path / "twisted")

@@ -12,11 +12,12 @@ from txraft.admin.cli.certs import write_certificates
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 JOB = "sh", "-c", "touch begun; until [ -e finish ]; do sleep 0.05; done"
 
 
+@pytest.mark.full
 def test_a_lock_is_released_and_the_log_is_followed_with_the_certificates_of_a_new_authority(tmp_path, stack):
     client_port, rpc_port, http_port = free_ports(3)
     server_id = f"127.0.0.1:{rpc_port}"

@@ -20,7 +20,7 @@ from txraft.interfaces import Identity
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 def state_of(server: Server) -> tuple[Identity, HardState]:
@@ -69,7 +69,6 @@ def test_a_stranger_learns_nothing_and_cannot_say_anything(servers: list[Server]
             assert forger.receive() == []
 
 
-@pytest.mark.long
 def test_a_cluster_survives_forged_messages(servers: list[Server], stack: contextlib.ExitStack) -> None:
     """N02: with the cluster's id, a stranger can disturb the cluster, but not end it."""
     writer = Writer(servers)

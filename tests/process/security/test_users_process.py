@@ -17,7 +17,7 @@ from tests.support.real_servers import Server, start_all, three_servers
 from txraft.client import AsyncClient, connect
 from txraft.errors import NotAllowed
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SECRET = "correct horse"
 

@@ -67,6 +67,7 @@ def snapshots(path):
     return [*path.parent.glob("raft-data/snapshots/*.snapshot")]
 
 
+@pytest.mark.full
 def test_calls_watches_and_parts_block(path):
     threads, outside = set(threading.enumerate()), txraft.serve(path, Shop)
     with outside as server:
@@ -118,6 +119,7 @@ def test_calls_watches_and_parts_block(path):
     assert asyncio.run(again()) == (22, 22)
 
 
+@pytest.mark.full
 def test_each_call_of_eight_threads_ends_with_the_server_and_counts_as_it_says(path, pool):
     def add_until_stopped(server):
         count = 0
@@ -135,6 +137,7 @@ def test_each_call_of_eight_threads_ends_with_the_server_and_counts_as_it_says(p
         assert least <= server.call_blocking(Shop.read) <= most
 
 
+@pytest.mark.full
 def test_a_stop_ends_the_waits_of_threads_which_still_give_back_what_they_have(tmp_path, pool):
     paths = configure(tmp_path, 3)
     with txraft.serve(paths[0], Shop) as one, txraft.serve(paths[1], Shop), contextlib.ExitStack() as held:
@@ -158,6 +161,7 @@ def test_a_stop_ends_the_waits_of_threads_which_still_give_back_what_they_have(t
         assert seen.locks.overview() == []
 
 
+@pytest.mark.full
 def test_a_job_that_runs_during_the_stop_is_finished_at_the_other_servers(tmp_path):
     paths = configure(tmp_path, 3)
     with txraft.serve(paths[0], Shop) as one, txraft.serve(paths[1], Shop), contextlib.ExitStack() as third:
@@ -170,7 +174,7 @@ def test_a_job_that_runs_during_the_stop_is_finished_at_the_other_servers(tmp_pa
         assert one.part(Shop.mails).overview() == []
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_stop_without_a_majority_ends_the_command_of_a_waiter(tmp_path, pool):
     with txraft.serve(configure(tmp_path, 2)[0], Shop, timeout=10 * DEADLINE_S) as server:
         waiter = pool.submit(server.part(Shop.locks).hold("report").__enter__)
@@ -178,6 +182,7 @@ def test_a_stop_without_a_majority_ends_the_command_of_a_waiter(tmp_path, pool):
     assert isinstance(waiter.exception(DEADLINE_S), Stopped)
 
 
+@pytest.mark.full
 def test_another_thread_stops_an_idle_worker(path, pool):
     with txraft.serve(path, Shop) as server:
         worker = server.part(Shop.mails).work()
@@ -187,6 +192,7 @@ def test_another_thread_stops_an_idle_worker(path, pool):
         assert jobs.result(DEADLINE_S) == []
 
 
+@pytest.mark.full
 def test_a_failure_is_reported_and_ends_the_calls(path, pool):
     with txraft.serve(path, Shop) as server:
         failure = pool.submit(server.when_failed)
@@ -196,12 +202,14 @@ def test_a_failure_is_reported_and_ends_the_calls(path, pool):
             server.call_blocking(Shop.read)
 
 
+@pytest.mark.full
 def test_a_start_that_fails_raises_in_the_program(path):
     with pytest.raises(CannotStart, match="did you mean client_port"), txraft.serve(path, Shop, client_prt=1):
         pass
     assert not any(each.name == "txraft-server" for each in threading.enumerate())
 
 
+@pytest.mark.full
 def test_a_call_ends_at_its_timeout_without_a_majority(tmp_path):
     async def main():
         async with txraft.serve(configure(tmp_path, 2)[0], Shop, timeout=0.2) as server:
@@ -214,6 +222,7 @@ def test_a_call_ends_at_its_timeout_without_a_majority(tmp_path):
             txraft.RaftService(Shop, timeout=wrong)
 
 
+@pytest.mark.full
 def test_a_call_ends_at_its_timeout_while_a_command_blocks_the_server(path):
     GATE.clear()
     with txraft.serve(path, Shop, timeout=0.5) as server:
@@ -227,6 +236,7 @@ def test_a_call_ends_at_its_timeout_while_a_command_blocks_the_server(path):
             GATE.set()
 
 
+@pytest.mark.full
 def test_a_closed_twin_doesnt_know_the_outcome_of_its_command(path, pool):
     GATE.clear()
     with txraft.serve(path, Shop) as server:
@@ -265,6 +275,7 @@ class EchoPlugin(Plugin):
         return Echo()
 
 
+@pytest.mark.full
 def test_a_plugin_is_called_through_the_node(path):
     with txraft.serve(path, EchoPlugin()) as server:
         wait_until(lambda: server.node.status().role == "leader", "a leader")
@@ -344,6 +355,7 @@ LATE = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.cold
 @pytest.mark.parametrize("name", LATE)
 def test_a_server_works_while_the_program_ends(path, name):
@@ -352,7 +364,7 @@ def test_a_server_works_while_the_program_ends(path, name):
     assert (ended.stdout, "Traceback" in ended.stderr, len(snapshots(path))) == ("20\n", False, 1), ended.stderr
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.cold
 def test_a_plain_with_says_that_it_needs_a_thread(path):
     prepare(path.parent)
@@ -377,6 +389,7 @@ with txraft.serve("raft.conf", Bank) as server:
 """
 
 
+@pytest.mark.full
 def test_ctrl_c_during_the_stop_waits_for_the_snapshot(path):
     prepare(path.parent)
     with started([sys.executable, "-c", INTERRUPTED], path.parent) as program:
@@ -385,6 +398,7 @@ def test_ctrl_c_during_the_stop_waits_for_the_snapshot(path):
     assert snapshots(path)
 
 
+@pytest.mark.full
 def test_one_of_three_programs_does_the_task_and_another_takes_over(tmp_path):
     paths = configure(tmp_path, 3)
 
@@ -411,7 +425,7 @@ def test_one_of_three_programs_does_the_task_and_another_takes_over(tmp_path):
         assert (tokens(waiter), first == second) == (set(), False)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("host", ["flask", "gunicorn"])
 def test_the_threads_of_a_web_server_lose_no_deposit(path, pool, host):
     pytest.importorskip(host)
@@ -438,7 +452,7 @@ def test_the_threads_of_a_web_server_lose_no_deposit(path, pool, host):
     assert snapshots(path), (path.parent / "output").read_text()
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.cold
 def test_gevent_is_refused_with_advice(path):
     pytest.importorskip("gevent")

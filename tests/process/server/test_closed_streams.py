@@ -12,7 +12,7 @@ from tests.support.systems import needs_linux
 from txraft.admin.cli.offline import NOT_HIDDEN
 from txraft.config.reading import load_config
 
-pytestmark = [pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.full, pytest.mark.cold]
 
 ALL = "<&- >&- 2>&-"
 

@@ -32,6 +32,7 @@ class Heap(Machine):
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("gc_freeze", ["", "no"])
 def test_a_server_of_its_own_freezes_its_state_and_frees_it_later(tmp_path, gc_freeze):
     (tmp_path / "heap.py").write_text(HEAP)

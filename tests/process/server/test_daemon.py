@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, TWISTD, ask, free_ports, is_gone, run, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 PLUGIN = """
 import concurrent.futures, ctypes, multiprocessing, os, pathlib, threading
@@ -175,7 +175,6 @@ def test_an_endpoint_whose_port_is_in_use_ends_the_start(daemon):
     assert "raft.conf:3: Couldn't listen" in started.stderr and "Address already in use" in started.stderr
 
 
-@pytest.mark.long
 def test_an_os_error_in_start_service_is_blamed_on_the_service_and_logged_with_its_traceback(daemon):
     started = daemon.start(service="service = Wrapper(service)", startService="raise ConnectionRefusedError('no db')")
     assert started.returncode == 1 and "the state machine's service failed: no db" in started.stderr
@@ -216,7 +215,6 @@ def test_a_child_of_the_plugin_does_not_hide_the_death_of_the_daemon(daemon):
     assert started.returncode == 1 and "died" in started.stderr
 
 
-@pytest.mark.long
 def test_a_release_that_calls_chdir_at_import_keeps_the_data_and_reloads_raft_conf(daemon):
     daemon.count_and_stop("1")
     (elsewhere := daemon.directory / "elsewhere").mkdir()
@@ -245,7 +243,6 @@ def forked_worker(daemon, line):
             os.kill(worker, signal.SIGKILL)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("line", ["fork_pool()", FORK_LATER], ids=["a pool in startService", "an executor later"])
 def test_a_killed_server_restarts_beside_the_pool_that_its_plugin_has_forked(daemon, line):
     with forked_worker(daemon, line) as worker:
@@ -255,7 +252,6 @@ def test_a_killed_server_restarts_beside_the_pool_that_its_plugin_has_forked(dae
         assert not is_gone(worker)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -283,7 +279,6 @@ def test_a_pool_releases_other_kinds_of_ports_when_its_server_is_killed(daemon, 
         assert len(psutil.Process(worker).net_connections("udp")) == 1, "the worker can still send its metrics"
 
 
-@pytest.mark.long
 def test_a_worker_of_a_pool_can_reply_from_the_udp_port_of_its_server(daemon):
     [port] = free_ports(1)
     line = f"listen('listenUDP', {port}, Echo(), '127.0.0.1'); fork_pool(workers=2)"
@@ -293,13 +288,11 @@ def test_a_worker_of_a_pool_can_reply_from_the_udp_port_of_its_server(daemon):
         assert client.recvfrom(99) == (b"worker", ("127.0.0.1", port))
 
 
-@pytest.mark.long
 def test_a_plugin_can_hand_its_port_to_a_forked_child(daemon):
     assert daemon.start(module="Door.dataReceived = hand_over_port").returncode == 0
     assert [ask(daemon.port, "next") for _ in range(2)] == ["server", "child"]
 
 
-@pytest.mark.long
 def test_a_plugin_can_hand_a_connection_to_a_worker(daemon):
     assert daemon.start(module="Door.dataReceived = hand_over_connection").returncode == 0
     assert ask(daemon.port, "next") == "worker"

@@ -12,7 +12,7 @@ import pytest
 from tests.support.observed import get, make_servers, start_healthy
 from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 LIMIT = 64
 

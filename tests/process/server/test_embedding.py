@@ -56,6 +56,7 @@ class Shop(Bank):
     """Another machine."""
 
 
+@pytest.mark.full
 def test_a_whole_cluster_runs_in_one_program_and_starts_again(tmp_path: pathlib.Path) -> None:
     paths = configure(tmp_path, 3)
 
@@ -70,6 +71,7 @@ def test_a_whole_cluster_runs_in_one_program_and_starts_again(tmp_path: pathlib.
     assert asyncio.run(pay()) == [81, 101, 121, 121, 122]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("gc_freeze", [None, True])
 def test_the_program_keeps_its_garbage_collector_unless_it_asks(tmp_path: pathlib.Path, gc_freeze: bool | None) -> None:
     [path] = configure(tmp_path)
@@ -83,6 +85,7 @@ def test_the_program_keeps_its_garbage_collector_unless_it_asks(tmp_path: pathli
     assert any(each is path for each in gc.get_objects())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("implementation", "count"), [("c", 0), ("python", 1)])
 def test_checksums_in_python_get_a_warning_and_a_note(tmp_path, monkeypatch, implementation, count) -> None:
     [path] = configure(tmp_path)
@@ -99,6 +102,7 @@ def test_checksums_in_python_get_a_warning_and_a_note(tmp_path, monkeypatch, imp
     assert [text.count("lacks its C extension") for text in (logged, notes, waiting_for)] == [count, count, 0]
 
 
+@pytest.mark.full
 def test_the_program_keeps_its_signal_handlers_logging_and_files(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
 
@@ -123,6 +127,7 @@ def test_the_program_keeps_its_signal_handlers_logging_and_files(tmp_path: pathl
     assert after[1] == after[2]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["asyncio", "twisted"])
 def test_servers_leave_the_interpreter_as_they_found_it(tmp_path: pathlib.Path, kind: str) -> None:
     paths = map(str, configure(tmp_path) + configure(tmp_path))
@@ -156,6 +161,7 @@ async def main():
 """
 
 
+@pytest.mark.full
 def test_the_loop_runs_while_a_child_imports_the_class(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     (path.parent / "slow.py").write_text(WAITING)
@@ -163,6 +169,7 @@ def test_the_loop_runs_while_a_child_imports_the_class(tmp_path: pathlib.Path) -
     assert (done.stdout, done.stderr) == ("True\n", "")
 
 
+@pytest.mark.full
 def test_a_failed_server_ends_its_calls_and_leaves_the_program_alone(tmp_path: pathlib.Path) -> None:
     paths = configure(tmp_path, 2)
 
@@ -186,6 +193,7 @@ def test_a_failed_server_ends_its_calls_and_leaves_the_program_alone(tmp_path: p
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path: pathlib.Path, monkeypatch) -> None:
     paths = configure(tmp_path, 3)
 
@@ -219,6 +227,7 @@ def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path:
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_a_callback_of_a_failed_call_can_start_the_server_again(tmp_path: pathlib.Path) -> None:
     """With Twisted, callbacks run in the middle of the stop."""
     [path] = configure(tmp_path)
@@ -245,6 +254,7 @@ def test_a_callback_of_a_failed_call_can_start_the_server_again(tmp_path: pathli
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_a_server_watches_a_query_until_it_stops(tmp_path: pathlib.Path) -> None:
     paths = configure(tmp_path, 2)
 
@@ -267,6 +277,7 @@ def test_a_server_watches_a_query_until_it_stops(tmp_path: pathlib.Path) -> None
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_an_exception_or_a_cancellation_stops_the_server(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
 
@@ -295,6 +306,7 @@ def test_an_exception_or_a_cancellation_stops_the_server(tmp_path: pathlib.Path)
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_a_cancellation_while_the_server_stops_leaves_nothing_behind(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
 
@@ -312,6 +324,7 @@ def test_a_cancellation_while_the_server_stops_leaves_nothing_behind(tmp_path: p
             asyncio.run(pay())
 
 
+@pytest.mark.full
 def test_a_server_stops_while_all_threads_of_the_program_are_busy(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     is_over = threading.Event()
@@ -328,6 +341,7 @@ def test_a_server_stops_while_all_threads_of_the_program_are_busy(tmp_path: path
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_a_server_starts_again_although_the_program_has_forked(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
 
@@ -342,6 +356,7 @@ def test_a_server_starts_again_although_the_program_has_forked(tmp_path: pathlib
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_other_threads_can_call_and_watch(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     address = "127.0.0.1:{}".format(*re.findall(r"client_port=(\d+)", path.read_text()))
@@ -380,7 +395,7 @@ react(main)
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_thread_of_twisted_can_call_and_is_told_how(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
@@ -388,6 +403,7 @@ def test_a_thread_of_twisted_can_call_and_is_told_how(tmp_path: pathlib.Path) ->
     assert re.match(r"20\nRuntimeError.*only the reactor's thread may call this", ended.stdout), ended.stderr
 
 
+@pytest.mark.full
 def test_a_blocking_call_of_the_service_uses_its_own_call_and_ends_with_it(tmp_path, monkeypatch) -> None:
     class Doubling(RaftService):
         def call(self, method, account, amount):
@@ -445,6 +461,7 @@ class Shelf(Machine):
         return len(self.things)
 
 
+@pytest.mark.full
 def test_a_command_can_repair_a_state_that_has_filled_the_log(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
 
@@ -462,6 +479,7 @@ def test_a_command_can_repair_a_state_that_has_filled_the_log(tmp_path: pathlib.
     asyncio.run(main())
 
 
+@pytest.mark.full
 def test_a_server_that_cannot_fork_writes_one_state_in_slices(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -496,6 +514,7 @@ def start_error(path: pathlib.Path, machine: Any = Bank) -> str:
     return str(caught.value)
 
 
+@pytest.mark.full
 def test_errors_at_the_start_say_what_is_wrong(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     text = path.read_text()
@@ -531,6 +550,7 @@ def test_importing_txraft_imports_neither_twisted_nor_asyncio(tmp_path: pathlib.
 # -- the examples in docs/embed.md
 
 
+@pytest.mark.full
 def test_the_short_programs_pay(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
@@ -539,7 +559,7 @@ def test_the_short_programs_pay(tmp_path: pathlib.Path) -> None:
         assert (ended.returncode, ended.stdout) == (0, balance), ended.stderr
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_tools_work_with_a_server_that_has_no_file(shell: Shell, tmp_path: pathlib.Path) -> None:
     prepare(tmp_path)
     ports = "rpc_port={}, client_port={}, http_server_port=None, ".format(*free_ports(2))
@@ -551,6 +571,7 @@ def test_the_tools_work_with_a_server_that_has_no_file(shell: Shell, tmp_path: p
     assert re.match(rf"ok: .*state machine bank, data in {tmp_path}/bank-data\n", checked.stdout), checked.stderr
 
 
+@pytest.mark.full
 def test_the_tools_work_with_a_file_that_names_no_state_machine(shell: Shell, tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
@@ -566,7 +587,7 @@ def test_the_tools_work_with_a_file_that_names_no_state_machine(shell: Shell, tm
     assert "already a cluster with the voters" in recovered.stdout, recovered.stderr
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_backup_is_restored_with_a_file_that_names_no_state_machine(shell: Shell, tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
 
@@ -605,6 +626,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.full
 def test_warnings_go_to_the_logging_of_python_unless_that_of_twisted_is_set_up(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     (path.parent / "clock.py").write_text(LOGGED)
@@ -614,6 +636,7 @@ def test_warnings_go_to_the_logging_of_python_unless_that_of_twisted_is_set_up(t
     assert (twisted.stdout.count(warning), twisted.stderr) == (1, "")
 
 
+@pytest.mark.full
 def test_twistd_runs_the_service_and_reports_that_it_can_not_start(shell: Shell, tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
@@ -630,6 +653,7 @@ def test_twistd_runs_the_service_and_reports_that_it_can_not_start(shell: Shell,
         twistd.wait(30)
 
 
+@pytest.mark.full
 def test_calls_go_on_when_one_of_three_programs_is_killed(shell: Shell, tmp_path: pathlib.Path) -> None:
     paths, ports = configure(tmp_path, 3), free_ports(3)
 

@@ -47,6 +47,7 @@ asyncio.run(main(%r, %r))
 """
 
 
+@pytest.mark.full
 @pytest.mark.skipif(shutil.which("ssh") is None, reason="ssh is not installed")
 def test_a_program_installs_its_reactor_after_each_port_was_used(tmp_path):
     names = ["rpc", "client", "http_server", "api", "metrics", "manhole", "manhole_ssh"]

@@ -9,11 +9,7 @@ import pytest
 from tests.support.embedded import AT_EXIT, FLASK, configure, prepare
 from tests.support.processes import DEADLINE_S, free_ports, run, started, wait_until
 
-pytestmark = pytest.mark.process
-
-
-def long(*values):
-    return pytest.param(*values, marks=pytest.mark.long)
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 
 @pytest.fixture
@@ -83,7 +79,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("method", ["fork", long("forkserver"), long("spawn")])
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_the_manuals_recipe_stops_the_server_in_a_child_of_multiprocessing(home, method):
     (home / "main.py").write_text(IN_A_CHILD)
     ended = run([sys.executable, "main.py", method], home)
@@ -138,8 +134,8 @@ POOLS = {
 }
 
 
-@pytest.mark.parametrize("imports", ["import web", long("")])
-@pytest.mark.parametrize("name", ["spawn", long("forkserver")])
+@pytest.mark.parametrize("imports", ["import web", ""])
+@pytest.mark.parametrize("name", ["spawn", "forkserver"])
 def test_a_program_restarts_beside_the_orphan_of_its_pool(home, name, imports):
     with orphans_of(POOLS[name], home, imports):
         assert not psutil.pid_exists(int((home / "raft-data" / "lock").read_text())), "the orphan has run the server"
@@ -179,7 +175,7 @@ else:
 """
 
 
-@pytest.mark.parametrize("line", ["import web", long("")], ids=["it joins", "it starts first"])
+@pytest.mark.parametrize("line", ["import web", ""], ids=["it joins", "it starts first"])
 def test_a_program_restarts_beside_a_fork_server_that_has_imported_it(home, line):
     with orphans_of(line, home, script=WITH_A_FORK_SERVER):
         assert not (line and psutil.pid_exists(int((home / "raft-data" / "lock").read_text()))), "it has taken over"
@@ -187,20 +183,17 @@ def test_a_program_restarts_beside_a_fork_server_that_has_imported_it(home, line
     assert again.stdout == "balance 2\n", again.stderr
 
 
-@pytest.mark.long
 def test_an_orphan_of_a_pool_stops_its_own_server(home):
     with orphans_of(POOLS["the worker serves"], home):
         again = run([sys.executable, "-c", "import web; web.pay()"], home)
     assert again.stdout == "balance 2\n", again.stderr
 
 
-@pytest.mark.long
 def test_an_orphan_that_belongs_to_no_pool_takes_over(home):
     with orphans_of("import web; get_context('spawn').Process(target=work).start()", home):
         assert psutil.pid_exists(int((home / "raft-data" / "lock").read_text()))
 
 
-@pytest.mark.long
 def test_the_error_under_a_reloader_names_the_owner_and_the_remedy(home):
     (home / "web.py").write_text(FLASK + AT_EXIT)
     with started([sys.executable, *f"-m flask -A web run --debug -p {free_ports(1)[0]}".split()], home) as program:
@@ -271,7 +264,7 @@ frozen = freeze_time("2100-01-01")(both)
 
 
 @pytest.mark.cold
-@pytest.mark.parametrize("order", ["frozen(); both()", long("both(); frozen()")])
+@pytest.mark.parametrize("order", ["frozen(); both()", "both(); frozen()"])
 def test_a_server_works_inside_and_around_frozen_time(home, order):
     (home / "diary.py").write_text(DIARY)
     ended = run([sys.executable, "-c", FROZEN + order], home)
@@ -297,7 +290,6 @@ with freeze_time("2020-01-01"), txraft.serve("raft.conf", Coordinator) as server
 """
 
 
-@pytest.mark.long
 @pytest.mark.cold
 def test_leases_and_timeouts_count_real_seconds_in_frozen_time(home):
     ended = run([sys.executable, "-c", RENEWING], home)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.processes import ROOT, ask, free_ports, run, started, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.gate, pytest.mark.cold]
 
 RUN = "from twisted.scripts.twistd import run; run()"
 TELLS_MODULES = f"""

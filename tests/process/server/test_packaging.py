@@ -14,6 +14,8 @@ import pytest
 from tests.support.processes import ROOT, ask, free_ports, wait_until
 from tests.support.readme import command
 
+pytestmark = pytest.mark.full
+
 INSTALL_DEADLINE_S = 300
 WITHOUT = ("PYTHONPATH", "VIRTUAL_ENV", "PYTEST_ADDOPTS")
 """What a new user's environment does not have."""
@@ -62,7 +64,6 @@ def new(tmp_path: pathlib.Path) -> Environment:
 
 
 @pytest.mark.process
-@pytest.mark.long
 def test_a_wheel_serves_and_finds_a_third_partys_plugin(new: Environment) -> None:
     kv_port, rpc_port = free_ports(2)
     line = (
@@ -86,7 +87,6 @@ def test_a_wheel_serves_and_finds_a_third_partys_plugin(new: Environment) -> Non
 
 
 @pytest.mark.process
-@pytest.mark.soak
 def test_an_editable_install_and_a_checkout_find_a_third_partys_plugin(new: Environment) -> None:
     counter = new.checkout / "examples" / "counter"
     new.shell("pip install -e . && pip install -e ./examples/counter", new.checkout)

@@ -10,7 +10,7 @@ import pytest
 from tests.support.developer import Developer
 from tests.support.processes import ROOT, TWISTD, connected, free_ports, is_gone, run, started, terminate, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TWIST = (*TWISTD[:2], "from twisted.application.twist._twist import Twist; Twist.main()")
 HEAD = """

@@ -7,7 +7,7 @@ import pytest
 from tests.support.deployed import deploy, stop
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 SETTINGS = "state_machine=bank:Bank", "min_election_timeout=1000", "max_election_timeout=2000"
 
@@ -21,6 +21,7 @@ def wait_until_healthy(servers):
         wait_until(lambda: "Healthy" in server.output.rpartition("Monitor#")[2], "a healthy verdict")  # noqa: B023
 
 
+@pytest.mark.full
 def test_a_start_a_restart_and_a_stop_give_no_warning_but_a_crash_does(tmp_path, stack):
     servers = first, *others = deploy(tmp_path, stack, settings=SETTINGS)
     wait_until_healthy(servers)

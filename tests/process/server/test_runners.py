@@ -13,7 +13,7 @@ from txraft.deploy.source_archive import archives
 from txraft.storage.files import closing_handle
 from txraft.storage.stopped import ReadOnlyFiles
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TWIST = (sys.executable, "-c", "from twisted.application.twist._twist import Twist; import sys; Twist.main(sys.argv)")
 UNSAFE = "fsync=no\naccept_data_loss=yes\n"
@@ -150,7 +150,6 @@ def test_each_line_in_syslog_has_its_severity(tmp_path):
 WITH_DATA = {"raft-data/raft.state": ""}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "words", "name"),
     [
@@ -246,7 +245,6 @@ def test_the_tools_of_root_import_nothing_from_beside_the_file(tmp_path, command
     assert (done.stdout, "run this command in its directory" in done.stderr) == ("", True)
 
 
-@pytest.mark.long
 def test_a_server_keeps_its_data_and_its_old_code_wherever_it_starts(tmp_path):
     home = tmp_path / "etc"
     port = configure(home, "state_machine=bank:Bank", "client_port")

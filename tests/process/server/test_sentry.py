@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.deployed import OLD, client_of, deploy
 
-pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 SENTRY = """
 import logging, sentry_sdk
@@ -47,9 +47,10 @@ def web_port():
         web.shutdown()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "is_installed",
-    [pytest.param(False, marks=pytest.mark.soak), True],
+    [False, True],
     ids=["in a directory, Sentry first", "installed, txraft first"],
 )
 def test_sentry_gets_only_what_the_program_enables_and_no_log_gets_a_librarys_url(

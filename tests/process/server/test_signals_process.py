@@ -24,7 +24,7 @@ from tests.support.processes import (
 from tests.support.readme import Shell, blocks, command
 from tests.support.systems import needs_linux
 
-pytestmark = [pytest.mark.process, pytest.mark.cold]
+pytestmark = [pytest.mark.process, pytest.mark.full, pytest.mark.cold]
 
 ROTATED = ("/run/txraft.pid", "/var/log/txraft.log", "/etc/txraft/raft.conf")
 """The files in docs/operate.md. The test has them in a directory of its own."""

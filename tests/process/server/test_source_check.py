@@ -10,7 +10,7 @@ from tests.support.projects import Project
 from tests.support.rollouts import KEPT, Cluster, Release, shop
 from txraft.errors import UnsafeCode
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 COMMENT = "  # deterministic"
 CLOCK = "price = min(3, int(time.time()))"
@@ -66,7 +66,6 @@ def test_an_embedded_server_raises_the_error(tmp_path, monkeypatch):
     assert not project.data_dir.exists()
 
 
-@pytest.mark.long
 def test_after_a_crash_the_comment_starts_the_active_code_and_then_the_correction_deploys(tmp_path, stack):
     faulty, accepted, corrected = (
         Release({"app/shop.py": shop(body, "import time")}) for body in (CLOCK, CLOCK + COMMENT, "price = 5")

@@ -49,7 +49,8 @@ def calls_per_write(server: Server) -> Counter[str]:
     return Counter({name: sorted(each[name] for each in writes)[len(writes) // 4] for name in sum(writes, Counter())})
 
 
-@pytest.mark.parametrize("encrypts", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.full
+@pytest.mark.parametrize("encrypts", [False, True])
 def test_a_lone_write_costs_one_sync_and_one_call_for_each_message(tmp_path: pathlib.Path, encrypts: bool) -> None:
     servers = three_servers(tmp_path, *SETTINGS, *(["tls_dir=certs"] if encrypts else []))
     if encrypts:

@@ -28,7 +28,7 @@ from txraft import Machine, command
 from txraft.client import connect
 from txraft.server.process.outlets import MAX_BACKLOG
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SOURCE = """
 import logging
@@ -116,10 +116,10 @@ def numbers_in(text):
     [
         ("pipe", "print"),
         ("terminal", "handler"),
-        pytest.param("pipe", "handler", marks=pytest.mark.soak),
-        pytest.param("socket", "logging", marks=pytest.mark.soak),
-        pytest.param("log file", "print", marks=pytest.mark.soak),
-        pytest.param("syslog", "logging", marks=pytest.mark.soak),
+        ("pipe", "handler"),
+        ("socket", "logging"),
+        ("log file", "print"),
+        ("syslog", "logging"),
     ],
 )
 def test_a_server_serves_on_counts_what_it_drops_and_stops(tmp_path, stack, kind, way):

@@ -12,7 +12,7 @@ from tests.support import reports
 from tests.support.deployed import OLD, deploy, stop
 from tests.support.processes import free_ports
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 SOURCE = f"""{pathlib.Path(reports.__file__).read_text()}
     @command
@@ -71,7 +71,6 @@ def test_commands_children_and_replays_keep_their_level_and_logger(tmp_path, sta
     assert lines(server) == [("warning", "overdrawn", True), *paid]
 
 
-@pytest.mark.soak
 def test_a_programs_own_file_gets_the_lines_of_a_slow_query_and_can_leave_out_replays(tmp_path, stack):
     setup = "logging.basicConfig(filename='app.log')\nlog.addFilter(lambda each: not hasattr(each, 'txraft_replay'))\n"
     [server] = deploy(tmp_path, stack, 1, SOURCE + setup, SETTINGS)
@@ -85,7 +84,6 @@ def test_a_programs_own_file_gets_the_lines_of_a_slow_query_and_can_leave_out_re
     assert lines(server) == []
 
 
-@pytest.mark.soak
 def test_a_migration_prints_logs_and_fails_in_the_servers_log(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     stop(server)

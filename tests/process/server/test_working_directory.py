@@ -12,7 +12,7 @@ import pytest
 from tests.support.developer import Developer
 from tests.support.processes import RAFTCTL, TWISTD, free_ports, run, started, terminate, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.full]
 
 TALLY = """\
 import os

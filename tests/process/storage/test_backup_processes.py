@@ -23,7 +23,7 @@ def missing_in(server: Server, numbers: list[int]) -> list[int]:
     return [number for number, answer in zip(numbers, answers, strict=True) if answer != f"OK value{number}"]
 
 
-@pytest.mark.long
+@pytest.mark.gate
 def test_a_restored_cluster_has_all_writes_acknowledged_before_the_backup(
     tmp_path: pathlib.Path, stack: contextlib.ExitStack
 ) -> None:
@@ -58,7 +58,7 @@ def test_a_restored_cluster_has_all_writes_acknowledged_before_the_backup(
     assert missing_in(a if a.is_leader else b, writer.acknowledged[-20:]) == []
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_backup_streams_through_gzip(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     cluster = Cluster(tmp_path, stack)
     server = cluster.start(is_first=True)

@@ -11,9 +11,10 @@ import pytest
 from tests.support.processes import wait_until
 from tests.support.real_servers import Writer, assert_all_is_there, start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 
+@pytest.mark.full
 def test_servers_write_deleted_files_again(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     servers = three_servers(tmp_path, "log_segment_bytes=4 KiB", "snapshot_log_bytes=16 KiB")
     start_all(servers, stack)

@@ -8,8 +8,6 @@ import pytest
 from tests.support.deployed import Deployed, deploy
 from tests.support.processes import RAFTCTL, free_ports, run, wait_until
 
-pytestmark = pytest.mark.long
-
 SOURCE = """
 from txraft import Machine, command, query
 from txraft.parts import Database
@@ -47,6 +45,7 @@ def files_with(text, directory):
     return sorted(str(each.relative_to(directory)) for each in files if text.encode() in each.read_bytes())
 
 
+@pytest.mark.full
 def test_a_deleted_person_is_in_no_file_and_an_edited_export_makes_a_new_cluster(tmp_path):
     with contextlib.ExitStack() as stack:
         first, second, down = deploy(tmp_path, stack, source=SOURCE, settings=SETTINGS)

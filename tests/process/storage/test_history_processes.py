@@ -19,7 +19,7 @@ from txraft.parts import Coordinator
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 SETTINGS = "min_election_timeout=1000", "max_election_timeout=2000", "log_segment_bytes=4096", "log_keep_entries=0"
 BANK = "state_machine=bank:Bank", *SETTINGS
@@ -79,7 +79,6 @@ def live_files_with(text, directory):
         return [error.filename]
 
 
-@pytest.mark.soak
 def test_the_coordinator_goes_back_to_a_time(tmp_path, stack):
     server, _ = deploy(tmp_path, stack, 2, settings=("state_machine=coordinator", *SETTINGS))
     said(server.raftctl("jobs", "put", "early"))
@@ -91,7 +90,6 @@ def test_the_coordinator_goes_back_to_a_time(tmp_path, stack):
     assert [word in (server.directory / "good").read_bytes() for word in (b"early", b"belated")] == [True, False]
 
 
-@pytest.mark.soak
 def test_children_cross_a_migration_whose_code_is_only_in_the_history(tmp_path, stack):
     old, new = (pathlib.Path(each.__file__).read_text() for each in (bank_v1, bank))
     new = new.replace("from tests.support.migrating import", "import")
@@ -133,7 +131,6 @@ WAITING = "import os, sys, time\n" + OLD.replace(
 """A child waits while its server's gate exists."""
 
 
-@pytest.mark.soak
 def test_the_last_member_takes_over_after_a_kill_and_a_purge(tmp_path, stack, monkeypatch):
     monkeypatch.setenv("GATE", str(tmp_path / "gate-"))
     servers = deploy(tmp_path, stack, 3, WAITING, BANK)

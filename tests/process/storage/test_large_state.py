@@ -25,7 +25,7 @@ from tests.support.processes import RAFTCTL, environment, free_ports, terminate,
 from tests.support.real_servers import Server, leader_of
 from txraft.kv.store.entries import GET_PREFIX
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 KEYS = int(os.environ.get("TXRAFT_TEST_KEYS", "100000"))
 KEYS_PER_COMMAND = 1000
@@ -212,6 +212,7 @@ def bring_back(cluster: Cluster, wiped: Server, others: list[Server], load: Load
         wait_until(lambda: load.done >= goal, "the writes have gone on", PATIENCE_S)
 
 
+@pytest.mark.full
 def test_a_large_state_keeps_the_disk_bounded_and_reaches_a_wiped_server_through_kill_9(cluster: Cluster) -> None:
     """S01, S06, S07, S09, S10, S12, S14."""
     ports = free_ports(3)

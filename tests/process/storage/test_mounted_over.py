@@ -13,7 +13,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, connected, free_p
 from tests.support.real_servers import Server, three_servers
 from tests.support.systems import needs_linux
 
-pytestmark = [pytest.mark.process, pytest.mark.long, needs_linux("mounts")]
+pytestmark = [pytest.mark.process, pytest.mark.full, needs_linux("mounts")]
 
 TICKETS = ROOT / "examples" / "tickets"
 

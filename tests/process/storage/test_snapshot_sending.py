@@ -11,7 +11,7 @@ import pytest
 from tests.support.processes import ask, converse, terminate, wait_until
 from tests.support.real_servers import Server, Writer, leader_of, start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 BANDWIDTH = 32 * 1024
 """Of snapshots, in bytes per second."""
@@ -44,6 +44,7 @@ def begins_at(server: Server) -> int:
     return int(files(server, "raft.log.0*")[0].suffix[1:])
 
 
+@pytest.mark.full
 def test_who_was_away_for_longer_than_the_log_is_sent_a_snapshot(
     servers: list[Server], stack: contextlib.ExitStack
 ) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, TWISTD, ask, free_ports, run, started, terminate, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = pytest.mark.process
 
 KEYS = 2000
 BATCH = 50
@@ -104,6 +104,7 @@ class Server:
         return (self.directory / "output").read_text()
 
 
+@pytest.mark.full
 def test_a_server_that_is_killed_again_and_again_keeps_what_it_acknowledged_and_its_disk_use_is_bounded(tmp_path):
     """S07, S14, D02, with a forked child that may outlive its parent by a moment."""
     server = Server(tmp_path)

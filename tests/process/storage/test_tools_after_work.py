@@ -10,7 +10,7 @@ import pytest
 from tests.support.processes import wait_until
 from tests.support.rollouts import Cluster, Release, shop
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 TIMEOUTS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 
@@ -45,7 +45,7 @@ def indexes_of_orders(host):
     return [each["index"] for each in entries if "order" in each.get("call", "")]
 
 
-@pytest.mark.parametrize("sql", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("sql", [False, True])
 def test_the_whole_log_can_be_read_and_chopped(tmp_path, stack, sql):
     cluster = Cluster(tmp_path, stack, slow_shop(sql), 1, ["max_replay_time=300ms", "log_segment_bytes=4096"])
     [host] = cluster.hosts
@@ -59,7 +59,6 @@ def test_the_whole_log_can_be_read_and_chopped(tmp_path, stack, sql):
     assert [name for name, _ in cluster.book_of(host)] == ["order 1", "order 2"]
 
 
-@pytest.mark.soak
 def test_another_member_verifies_a_backup_before_a_gap_of_the_leader(tmp_path, stack):
     cluster = Cluster(tmp_path, stack, slow_shop(), 3, [*TIMEOUTS, "log_keep_entries=0"])
     late, *others = cluster.hosts
