@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from twisted.internet.defer import succeed
+from twisted.internet.defer import fail, succeed
 from twisted.internet.task import deferLater
 
 from tests.support.admin_stub import SimulatedServers, StubServers
@@ -24,7 +24,7 @@ from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Asker
 from txraft.admin.operations.sql import Sql
 from txraft.admin.problems import CallUnknown
-from txraft.errors import ProtocolError
+from txraft.errors import ChildFailed, ProtocolError
 from txraft.parts import Coordinator
 from txraft.parts.database import query_timer, trial
 from txraft.testing.world.cluster import Cluster
@@ -144,6 +144,15 @@ def test_a_slow_statement_runs_again_until_its_time_is_up(site, monkeypatch):
     assert "query_timeout" in site.raftctl("sql", counting.format("max(i)"))[2]
     error = site.admin.post("/v1/sql", {"sql": counting.format("max(i)")}).json["error"]
     assert (error["code"], error["is_slow"]) == ("bad_request", True)
+
+
+def test_a_slow_statement_whose_child_dies_is_not_reported_as_too_slow(site, monkeypatch):
+    """The dashboard replaces the message of a slow statement with advice on indexes."""
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
+    monkeypatch.setattr(site.node.slow_queries._forker, "run", lambda work: fail(ChildFailed("ended by signal 9")))
+    counting = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT max(i) FROM n"
+    error = site.admin.post("/v1/sql", {"sql": counting}).json["error"]
+    assert ("ended by signal 9" in error["message"], "is_slow" in error) == (True, False)
 
 
 def test_mistakes_are_named_and_reach_no_log(site):

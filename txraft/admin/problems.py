@@ -24,7 +24,7 @@ class BadRequest(TxraftError):
 
 
 class SlowStatement(BadRequest):
-    """An operator's SQL statement has taken longer than a query may, or was slow and couldn't be finished."""
+    """An operator's SQL statement has taken longer than a query may, or has found no child process in time."""
 
 
 class BadArgument(BadRequest):

@@ -143,7 +143,8 @@ class SlowQueries:
         """
         Run a slow query's `work` in a forked child, and fire with its result.
 
-        Fails with `DatabaseError` if a limit is exceeded, or with a `Refusal`. The Deferred can be cancelled.
+        Fails with `DatabaseError` if a limit is exceeded, or with a `Refusal`. If the child has failed, that failure is
+        the error's `__cause__`. The Deferred can be cancelled.
 
         :param key: calls with the same key share a child, unless that child has an older state. None disables sharing.
         :param min_limit_s: allow this much time, even if `query_timeout` is lower.
@@ -194,7 +195,12 @@ class SlowQueries:
         if run.child is None:
             return
         run.child = None
-        self._end(run, _problem_of(result.value, run.statement) if isinstance(result, Failure) else result or b"")
+        if isinstance(result, Failure):
+            problem = _problem_of(result.value, run.statement)
+            problem.__cause__ = result.value
+            self._end(run, problem)
+        else:
+            self._end(run, result or b"")
 
     def _expire(self, run: Run) -> None:
         limit = f"{run.limit_s:g} s ({'more than ' * (run.limit_s > self._limit_s)}query_timeout)"
