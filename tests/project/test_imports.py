@@ -115,7 +115,7 @@ RULES = {
     "server.assembly": "source_check.check admin api config config_values deploy errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
     "dev": "source_check.check admin.cli admin.client admin.private_files config deploy.source_archive errors "
-    "config_values interfaces net.client_tls "
+    "config_values formats.sentences interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.ports": "config config_values dev.cluster errors interfaces",
     "dev.carry_over": "core deploy.source_archive dev.channel errors formats.sentences parts server.history "

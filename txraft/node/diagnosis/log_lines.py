@@ -1,4 +1,4 @@
-"""Log messages about a server's role, its membership and its peers' timeouts. No behaviour depends on them."""
+"""Log messages about a server's role, its membership and its peers' timeouts."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from twisted.logger import Logger
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
+from txraft.formats.sentences import ROLE_IN_TERM
 from txraft.node.diagnosis.why import late_heartbeats
 from txraft.node.local_server import LocalServer
 
@@ -41,7 +42,7 @@ class LogLines:
         if role not in self._roles:
             self._roles.add(role)
             leader_id = raft.leader_id or "none"
-            self._log.info("{role} in term {term}, leader {leader}", role=role, term=raft.term, leader=leader_id)
+            self._log.info(ROLE_IN_TERM + ", leader {leader}", role=role, term=raft.term, leader=leader_id)
 
     def check_timing(self, raft: Raft) -> None:
         """
