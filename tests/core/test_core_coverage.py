@@ -57,7 +57,7 @@ with measured.collect():
     import pytest
 
     scripted = [file for file in pathlib.Path(sys.argv[2]).glob("test_*.py") if "import Cluster" in file.read_text()]
-    assert pytest.main(["--long", "-n", "0", "-q", "-p", "no:cacheprovider", *map(str, scripted)]) == 0
+    assert pytest.main(["--all", "-n", "0", "-q", "-p", "no:cacheprovider", *map(str, scripted)]) == 0
 measured.json_report(outfile="all.json")
 # A run that gets there has found a bug of ours.
 measured.exclude("raise (InvariantBroken|TwoHistories|NotLeading)")
