@@ -185,7 +185,9 @@ def test_after_a_disk_failure_a_server_starts_only_with_the_whole_state(error):
 def test_files_that_cannot_be_removed_after_a_failure_are_reported():
     server = NewServer()
     server.disk.fill()
+    # The state file tries to remove its temporary file, and then the restore does.
     server.disk.fail("unlink")
+    server.disk.fail("unlink", 2)
     server.disk.fail("pwrite")
     server.disk.fill(False)
     with pytest.raises(StorageError) as caught:
