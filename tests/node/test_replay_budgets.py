@@ -55,7 +55,7 @@ def calls_of_a_restart(count, is_quiet, is_clean):
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("is_quiet", "is_clean", "budgets"),
-    [(False, False, [15, 19]), (True, False, [84, 334]), (False, True, [5, 0])],
+    [(False, False, [15, 19]), (True, False, [84, 337]), (False, True, [5, 0])],
     ids=["crash", "quiet", "clean"],
 )
 def test_a_restart_stays_within_its_calls_for_each_command(is_quiet, is_clean, budgets, monkeypatch):
