@@ -120,7 +120,7 @@ def test_init_recognises_its_servers_although_their_copy_of_the_authority_has_no
         (f"{ROOT} -addext 'nameConstraints=excluded;URI:olga'", "for olga has a name that its authority's name"),
         full(ROOT.replace("keyCertSign", "digitalSignature"), "CN=root may not sign certificates"),
         full(f"{ROOT} -addext extendedKeyUsage=serverAuth", "CN=root lacks the extended key usage clientAuth"),
-        full(f"{ROOT}; openssl x509 -in ca.pem -outform der -out c; mv c ca.pem", "or to PEM if it is a certificate"),
+        full(f"{ROOT}; openssl x509 -in ca.pem -outform der -out c; mv c ca.pem", "or as PEM if it is a certificate"),
         full(f"{NEW} rsa:1024", "use an RSA (2048 bits or more)"),
         full(f"openssl ecparam -name prime256v1 -param_enc explicit -genkey -out ca.key; {OWN_KEY}", "explicit curve"),
         full(encoded("nombstr"), "name in ca.pem has an unsupported encoding"),

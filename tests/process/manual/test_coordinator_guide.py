@@ -38,7 +38,7 @@ def test_the_guide(tmp_path, stack):
     [program] = blocks("python", "coordinator.md")
     done = run([sys.executable, "-c", program.replace("8877", str(port))], tmp_path)
     assert (done.stdout, done.stderr) == ("I have token 2\nmail to ann@example.org\n", "")
-    assert "0 3 * * * in Europe/Berlin" in run(shell(command("raftctl jobs")), tmp_path).stdout
+    assert "0 3 * * * in Europe/Berlin" in run(shell("raftctl jobs"), tmp_path).stdout
 
 
 def test_a_coordinator_without_a_file_is_backed_up_and_restored(tmp_path, stack):
