@@ -17,6 +17,10 @@ OWN_KEY = f"{REQUEST} -key ca.key"
 PSS_384 = f"{NEW} rsa-pss -pkeyopt rsa_pss_keygen_md:sha384"
 CHAIN = f"{ROOT}; {MIDDLE.format(ROOT)}"
 
+RENEW = "openssl x509 -in ca.pem -key ca.key -out c"
+EXPIRE = f"{RENEW} -not_before 20200101000000Z -not_after 20210101000000Z || {RENEW} -days -1"
+"""Older releases of OpenSSL lack the first two options, and newer ones refuse negative days."""
+
 
 def encoded(mask):
     """Return the commands for a root whose name has the string types in `mask`."""
@@ -66,7 +70,9 @@ def test_a_usual_authority_signs_certificates_that_openssl_accepts(tmp_path, scr
 
 def test_an_authority_needs_no_extensions(tmp_path):
     request = "openssl req -new -newkey ed25519 -noenc -keyout ca.key -subj /CN=root"
-    shell(tmp_path, f"{request} | openssl x509 -req -signkey ca.key -out ca.pem")
+    # From OpenSSL 3.2 on, only `-x509v1` omits all extensions. Earlier releases don't have that option.
+    signed = f"{request} | openssl x509 -req -signkey ca.key -out ca.pem"
+    shell(tmp_path, f"{request} -x509 -x509v1 -config /dev/null -out ca.pem || {signed}")
     assert certs(tmp_path) == 0
     shell(tmp_path, "openssl verify -CAfile ca.pem ann/client.pem")
 
@@ -113,7 +119,7 @@ def test_init_recognises_its_servers_although_their_copy_of_the_authority_has_no
     ("script", "reason"),
     [
         (f"{ROOT}; openssl pkey -in ca.key -aes256 -passout pass:abcd -out k; mv k ca.key", "ca.key has a password"),
-        (f"{ROOT}; openssl x509 -in ca.pem -key ca.key -days -1 -out c; mv c ca.pem", "CN=root has expired on"),
+        (f"{ROOT}; {EXPIRE}; mv c ca.pem", "CN=root has expired on"),
         (f"{CHAIN} -addext basicConstraints=CA:FALSE", "belongs to CN=middle, which is no authority"),
         (CHAIN, "but not its root. Append the certificate of CN=root only if everyone"),
         # The server's certificate would work, but isn't written either.
