@@ -12,10 +12,25 @@ from txraft.typed.lint.type_warnings import surprises
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
 
 
-def test_a_lazy_module_that_differs_between_servers_is_found(project):
-    machine = project.load("bank:Bank", {"bank.py": bank("self.total = uuid.uuid4().int", "lazy import uuid")})
-    [finding] = findings(machine)
-    assert "uses uuid.uuid4" in finding
+HELPERS = "import uuid\ndef fresh(): return uuid.uuid4()\ndef fixed(): return uuid.UUID(int=1)"
+
+
+@pytest.mark.parametrize(
+    ("imports", "differing", "safe"),
+    [
+        ("lazy import uuid", "uuid.uuid4()", "uuid.UUID(int=1)"),
+        ("lazy import uuid as ids", "ids.uuid4()", "ids.UUID(int=1)"),
+        ("lazy from uuid import UUID, uuid4", "uuid4()", "UUID(int=1)"),
+        ("__lazy_modules__ = ['uuid']\nimport uuid", "uuid.uuid4()", "uuid.UUID(int=1)"),
+        ("lazy import helpers", "helpers.fresh()", "helpers.fixed()"),
+        ("lazy from helpers import fixed, fresh", "fresh()", "fixed()"),
+    ],
+)
+@pytest.mark.parametrize("is_safe", [False, True])
+def test_a_lazy_module_that_differs_between_servers_is_found(project, imports, differing, safe, is_safe):
+    source = bank(f"self.total = {safe if is_safe else differing}.int", imports)
+    found = findings(project.load("bank:Bank", {"bank.py": source, "helpers.py": HELPERS}))
+    assert ["uuid.uuid4" in each for each in found] == ([] if is_safe else [True])
 
 
 @pytest.mark.parametrize("kind", ["frozendict[str, int]", "list[frozendict]"])
@@ -32,7 +47,7 @@ async def test_a_running_server_keeps_the_lazy_library_of_its_start(project, mon
     monkeypatch.delitem(sys.modules, "lazy_rates", raising=False)
     machine = project.load("bank:Bank", {"bank.py": source})
     # The lint would load the library, too, but a plugin has no lint.
-    monkeypatch.setattr("txraft.typed.plugin.warnings_about", lambda machine: [])
+    monkeypatch.setattr("txraft.typed.plugin.TypedPlugin.doubts", lambda plugin: [])
     async with project.serving(machine) as server:
         project.write({"site-packages/lazy_rates.py": "RATE = 200"})
         assert await server.call(machine.add, 0) == 1

@@ -51,6 +51,9 @@ _NO_ARGUMENTS = Call(None, [], {})
 def global_name(frame: Frame, module: Module, name: str) -> Value:
     """Return the value of a module's variable, or of a built-in."""
     live = module.space.get(name, UNKNOWN)
+    if type(live) is getattr(types, "LazyImportType", None):
+        # Python 3.15 keeps this placeholder until the first use, so only the import statement says what it is.
+        live = UNKNOWN
     value = NOTHING if live is UNKNOWN else value_of(frame.run.project, live)
     is_code = value.name or value.callees or type(value.live) is Module or issubclass(type(live), type)
     if is_code and not _is_method_of_data(live):

@@ -32,8 +32,6 @@ _CLIENT_SIDE = "txraft_helper", "txraft_proposes"
 def value_of(project: Project, live: Any) -> Value:
     """Return the abstract value of a real object."""
     kind = type(live)
-    if kind is getattr(types, "LazyImportType", None):
-        return Value()
     if issubclass(kind, types.ModuleType):
         name = attributes_of(live).get("__name__", "")
         return module_value(project, name)
