@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
+from importlib.metadata import version
 
 import txraft
 from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, free_ports, run, started, wait_until
@@ -32,21 +34,33 @@ def serve(directory, stack, server_id, machine, port_key="client_port", paths=()
     return ports[port_key]
 
 
-def assert_verified(directory, snapshot_index, ends_with_digest=False):
+def assert_verified(directory, snapshot_index, ends_with_digest=False, libraries=()):
     """
     Assert that the server has started from this snapshot, and that its replay has matched the evidence.
 
     Python 3.11 wrote the archives, and their servers were killed. Another Python may compute differently, as `sum` does
     from 3.12 on. So its server must warn about the commands that no digest covers, but find no difference in them.
+
+    :param libraries: the names and versions of those that the archive's code imports. An update of one counts, too.
     """
-    must_warn = sys.version_info[:2] != (3, 11) and not ends_with_digest
+    versions = [
+        ("Python", f"3.{sys.version_info[1]}", "3.11"),
+        *((name, version(name), old) for name, old in libraries),
+    ]
+    changes = {f"{name} {new} instead of {old}" for name, new, old in versions if new != old}
+    must_warn = bool(changes) and not ends_with_digest
     verdict = "Degraded: The past may have changed" if must_warn else "Healthy"
     wait_until(lambda: run([*RAFTCTL, "health"], directory).stdout.startswith(verdict), verdict)
     output = (directory / "output").read_text()
     assert f"snapshot at {snapshot_index}," in output
-    expected = f"The code has changed (in Python 3.{sys.version_info[1]} instead of 3.11). {OTHER_LIBRARIES}"
     alarms = [*LOGGED_ALARM.findall(output), *(line for line in output.splitlines() if "#error" in line)]
-    assert [line for line in alarms if not (must_warn and expected in line)] == []
+    assert [line for line in alarms if not (must_warn and changes_in(line) == changes)] == []
+
+
+def changes_in(alarm):
+    """Return the updates of Python and of libraries that a logged alarm names as its cause."""
+    found = re.search(rf"The code has changed \(in (.*)\)\. {re.escape(OTHER_LIBRARIES)}", alarm)
+    return found and {*found[1].split(", ")}
 
 
 def serve_kiosk(directory, stack, server_id):

@@ -197,4 +197,4 @@ def test_a_server_with_the_plugin_has_each_sale_and_verifies_its_replay(tmp_path
     port = serve(tmp_path, stack, SERVER_ID, "booth:plugin", "booth_port")
     wait_until(lambda: ask(port, "sold").startswith("["), "the replay")
     assert ask(port, "sold") == repr(SOLD)
-    assert_verified(tmp_path, NEWEST["booth"])
+    assert_verified(tmp_path, NEWEST["booth"], libraries=[("twisted", "26.10.0"), ("zope-interface", "8.7")])
