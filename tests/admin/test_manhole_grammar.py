@@ -8,23 +8,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, Call, parse
+from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, ParsedLine, parse
 from txraft.admin.problems import BadRequest
 
 VALID = {
-    "status": Call("status"),
-    "  status ": Call("status"),
-    "status()": Call("status"),
-    "add_server h:1": Call("add_server", ("h:1",)),
-    'add_server "h:1"': Call("add_server", ("h:1",)),
-    'add_server("h:1")': Call("add_server", ("h:1",)),
-    "add_server('h:1', '[::1]:2')": Call("add_server", ("h:1", "[::1]:2")),
-    "add_server [::1]:2": Call("add_server", ("[::1]:2",)),
-    "add_server a, 'b',c": Call("add_server", ("a", "b", "c")),
-    "log 1, 20": Call("log", (1, 20)),
-    "log 1 20": Call("log", (1, 20)),
-    "log(1, count=20)": Call("log", (1,), {"count": 20}),
-    "replace_server a b": Call("replace_server", ("a", "b")),
+    "status": ParsedLine("status"),
+    "  status ": ParsedLine("status"),
+    "status()": ParsedLine("status"),
+    "add_server h:1": ParsedLine("add_server", ("h:1",)),
+    'add_server "h:1"': ParsedLine("add_server", ("h:1",)),
+    'add_server("h:1")': ParsedLine("add_server", ("h:1",)),
+    "add_server('h:1', '[::1]:2')": ParsedLine("add_server", ("h:1", "[::1]:2")),
+    "add_server [::1]:2": ParsedLine("add_server", ("[::1]:2",)),
+    "add_server a, 'b',c": ParsedLine("add_server", ("a", "b", "c")),
+    "log 1, 20": ParsedLine("log", (1, 20)),
+    "log 1 20": ParsedLine("log", (1, 20)),
+    "log(1, count=20)": ParsedLine("log", (1,), {"count": 20}),
+    "replace_server a b": ParsedLine("replace_server", ("a", "b")),
 }
 
 INVALID = [
@@ -93,8 +93,8 @@ def test_anything_else_is_refused(line):
 
 
 def test_python_that_looks_like_a_command_is_parsed_as_an_unknown_command():
-    assert parse("import os") == Call("import", ("os",))
-    assert parse("__import__('os')") == Call("__import__", ("os",))
+    assert parse("import os") == ParsedLine("import", ("os",))
+    assert parse("__import__('os')") == ParsedLine("__import__", ("os",))
 
 
 def test_a_refusal_does_not_repeat_what_was_typed():

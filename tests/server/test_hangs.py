@@ -17,7 +17,7 @@ from txraft.core.log import EntryKind
 from txraft.machine_extras import extras_of
 from txraft.node.machine.state import State
 from txraft.server.process import hangs
-from txraft.server.process.hangs import Call, call_in
+from txraft.server.process.hangs import RunningCall, call_in
 from txraft.server.process.signals import YIELD_S
 from txraft.sessions.table import Opening, SessionPack
 from txraft.typed.calls.methods import encode_call
@@ -105,7 +105,11 @@ def test_a_plugin_is_named_with_all_entries_of_the_batch():
 
 def test_the_line_after_a_slow_call_keeps_the_name_from_the_first_look(monkeypatch):
     frame, said = sys._getframe(), []
-    calls = [Call(frame, "Shop.update at entry 4", "", "4"), Call(frame, "Store.commit at entry 4", "", "4"), None]
+    calls = [
+        RunningCall(frame, "Shop.update at entry 4", "", "4"),
+        RunningCall(frame, "Store.commit at entry 4", "", "4"),
+        None,
+    ]
     monkeypatch.setattr(hangs, "call_in", lambda stack, position: calls.pop(0))
     monkeypatch.setattr(hangs, "_log", Logger(observer=lambda event: said.append(formatEvent(event))))
     watch = hangs.HangWatch(SimpleNamespace(raft=None, machine=Plugin()), Clock())

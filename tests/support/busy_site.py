@@ -127,7 +127,7 @@ class _Network(Network):
 
 
 @attrs.define(eq=False)
-class Call:
+class TimedCall:
     """One call of a test. `outcome` is its result or its error; a `TimeoutError` if the caller has cancelled it."""
 
     number: int
@@ -179,7 +179,7 @@ class BusySite:
         return client
 
     def _new_call(self):
-        self.calls.append(Call(len(self.calls), self.clock.now))
+        self.calls.append(TimedCall(len(self.calls), self.clock.now))
         return self.calls[-1]
 
     def _end(self, call, outcome):

@@ -72,7 +72,7 @@ class _ChangedReplica(TimedReplica):
 
 @attrs.define(eq=False)
 class Caller:
-    """:ivar calls: its `Call` objects. `error` is what has ended it."""
+    """:ivar calls: its `TimedCall` objects. `error` is what has ended it."""
 
     name: str
     began: float

@@ -108,7 +108,7 @@ class Turns:
             self._reactor.callLater(0, self._next)
 
 
-class _Call(NamedTuple):
+class _WaitingRequest(NamedTuple):
     """
     A validated request that is waiting for admission.
 
@@ -272,7 +272,7 @@ class Api:
             self._submit(exchange, method, user, call, keyed, charge)
         else:
             exchange.queued_in = line, self._host.reactor.seconds()
-            admission.add(line, kind, [(exchange, _Call(exchange, method, user, call, keyed), call)])
+            admission.add(line, kind, [(exchange, _WaitingRequest(exchange, method, user, call, keyed), call)])
 
     def _expire(self, exchange: BaseExchange) -> None:
         """Refuse a parked request if it still hasn't been admitted, since its `forward_timeout` is over."""
@@ -288,7 +288,7 @@ class Api:
         pace, (line, since) = self._admission.pace, exchange.queued_in or (None, 0.0)
         return line is self._parked and pace.lags_beyond(since + pace.leader_wait_s - self._host.reactor.seconds())
 
-    def _admit(self, calls: list[_Call], charge: Charge) -> None:
+    def _admit(self, calls: list[_WaitingRequest], charge: Charge) -> None:
         """Submit requests that have waited in the admission queue. Recheck their users, which may have changed."""
         for each in calls:
             own = charge.take_one()
@@ -340,7 +340,7 @@ class Api:
                 raise Problem(Kind.ANSWER_NOT_KEPT, f"{why}: {misfit}")
 
 
-def _refuse(calls: list[_Call], refusal: Refusal) -> None:
+def _refuse(calls: list[_WaitingRequest], refusal: Refusal) -> None:
     for each in calls:
         each.exchange.fail(refusal)
 

@@ -61,7 +61,7 @@ CLOSED = "the client was closed"
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-class _Call:
+class _BlockedCall:
     """
     One thread's pending call. Other threads only set `outcome` and `id`, and call `wake`.
 
@@ -127,11 +127,11 @@ class BlockingConnection:
         self.protocol.patience.max_postponements = 0
         if self.is_closed:
             self.protocol.close(monotonic())
-        self._tasks: dict[tuple[int, int], _Call] = {}
-        self._calls: deque[_Call] = deque()  # The oldest first.
+        self._tasks: dict[tuple[int, int], _BlockedCall] = {}
+        self._calls: deque[_BlockedCall] = deque()  # The oldest first.
         # Calls that have started or ended, and that the protocol object hasn't been told about.
-        self._changed_calls: deque[_Call] = deque()
-        self._begun: dict[int, _Call] = {}
+        self._changed_calls: deque[_BlockedCall] = deque()
+        self._begun: dict[int, _BlockedCall] = {}
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._is_polling = self._is_waiting = self._is_starting = False
@@ -187,7 +187,7 @@ class BlockingConnection:
         if self.is_closed:
             return Unavailable(CLOSED)
         now = monotonic()
-        call = _Call(partial(begin, self.protocol, method, request, seen, now, timeout_s))
+        call = _BlockedCall(partial(begin, self.protocol, method, request, seen, now, timeout_s))
         try:
             self._run_call(call, limit, now + timeout_s + LOST_S if seen is None else inf)
         finally:
@@ -209,7 +209,7 @@ class BlockingConnection:
         self.is_closed = True
         self._closing_task = task if self._is_in_call(task := current_task()) else None
         if self._closing_task is None:
-            self._run_call(_Call(None), None, inf)
+            self._run_call(_BlockedCall(None), None, inf)
 
     def wake(self) -> None:
         """Wake the thread that is waiting for the server, so that it notices new calls and rechecks its `Limit`."""
@@ -222,7 +222,7 @@ class BlockingConnection:
         # While gevent's hub runs a signal handler, all greenlets of its thread are suspended.
         return task in self._tasks or (is_in_hub() and task[0] in dict([*self._tasks]))
 
-    def _run_call(self, call: _Call, limit: Limit | None, end: float) -> None:
+    def _run_call(self, call: _BlockedCall, limit: Limit | None, end: float) -> None:
         """
         Queue the call and block until it has an outcome. While it is the oldest, do the I/O for all calls, until `end`.
 
@@ -263,7 +263,7 @@ class BlockingConnection:
 
     # -- in the thread with the oldest call
 
-    def _serve(self, call: _Call, limit: Limit | None, end: float) -> None:
+    def _serve(self, call: _BlockedCall, limit: Limit | None, end: float) -> None:
         call.is_serving = True
         if call.start is None:
             self._close()
@@ -323,7 +323,7 @@ class BlockingConnection:
             news.popleft()
         self._is_starting = False
 
-    def _apply_limit(self, call: _Call, limit: Limit, now: float) -> None:
+    def _apply_limit(self, call: _BlockedCall, limit: Limit, now: float) -> None:
         if limit.closed.is_set:
             self.protocol.calls.expire(call.id, CLOSED)
             self.protocol.interrupted(now)

@@ -25,7 +25,18 @@ from math import inf
 
 import attrs
 
-from txraft.client.calls import COMMAND, MAX_MARGIN_S, OPEN, QUERY, WATCH, Call, Margin, Narrow, Session, request_of
+from txraft.client.calls import (
+    COMMAND,
+    MAX_MARGIN_S,
+    OPEN,
+    QUERY,
+    WATCH,
+    Margin,
+    Narrow,
+    PendingCall,
+    Session,
+    request_of,
+)
 from txraft.client.packing import CallCosts, close_pack, exhaust, make_pack, must_unpack, rest_of, unpack
 from txraft.client.server_choice import MAX_PAUSE_S, pause_s
 from txraft.errors import (
@@ -91,16 +102,16 @@ class InFlight:
         `moved_methods`. `active_marks` has the marks in that `Welcome`.
     """
 
-    pending: dict[int, Call] = attrs.field(factory=dict)
+    pending: dict[int, PendingCall] = attrs.field(factory=dict)
     pending_bytes: int = 0
-    watches: dict[int, Call] = attrs.field(factory=dict)
-    forgotten: list[Call] = attrs.field(factory=list)
+    watches: dict[int, PendingCall] = attrs.field(factory=dict)
+    forgotten: list[PendingCall] = attrs.field(factory=list)
     costs: CallCosts | None = None
     marks: dict[str, int] = attrs.field(factory=dict)
     moved: dict[str, str] = attrs.field(factory=dict)
     active_marks: dict[str, int] = attrs.field(factory=dict)
 
-    def add(self, call: Call) -> None:
+    def add(self, call: PendingCall) -> None:
         # A withdrawal applies to one attempt only. An attempt near its deadline is withdrawn immediately, so it runs
         # only if the server can admit it without queueing.
         call.is_withdrawn = False
@@ -112,7 +123,7 @@ class InFlight:
             if call.is_due or call.wanted < len(call.members):
                 self.withdraw(call)
 
-    def remove(self, call: Call) -> None:
+    def remove(self, call: PendingCall) -> None:
         if call.kind is WATCH:
             del self.watches[call.id]
         else:
@@ -123,7 +134,7 @@ class InFlight:
         is_full = len(self.pending) >= MAX_PENDING or self.pending_bytes + size > MAX_PENDING_BYTES
         return not (self.pending and is_full)
 
-    def withdraw(self, call: Call) -> None:
+    def withdraw(self, call: PendingCall) -> None:
         """
         Withdraw a call or pack: queue a `Forget` message, which asks the server to drop it. Do nothing if it isn't in
         flight, or is already withdrawn.
@@ -146,7 +157,7 @@ class InFlight:
         return b"".join([encode(Forget(call.id, _cause_of(call, is_leaving))) for call in forgotten])
 
 
-def _cause_of(call: Call, is_leaving: bool) -> Cause:
+def _cause_of(call: PendingCall, is_leaving: bool) -> Cause:
     if call.is_goodbye:
         return Cause.MUST_RUN
     if call.is_over or call.is_due:
@@ -157,7 +168,7 @@ def _cause_of(call: Call, is_leaving: bool) -> Cause:
     return Cause.MUST_RUN if call.may_have_run else Cause.MOVES
 
 
-def _should_split(pack: Call, refused: Refused) -> bool:
+def _should_split(pack: PendingCall, refused: Refused) -> bool:
     """Return whether to resend the calls of a refused pack individually and immediately."""
     if refused.reason is Reason.OVERLOADED:
         # The pack was withdrawn because one caller gave up. Sent alone, the others can't lose their place again.
@@ -182,11 +193,11 @@ class CallTable:
     """
 
     def __init__(self, rng: random.Random, timeout_s: float) -> None:
-        self.by_id: dict[int, Call] = {}
-        self.commands: deque[Call] = deque()
-        self.queries: deque[Call] = deque()
+        self.by_id: dict[int, PendingCall] = {}
+        self.commands: deque[PendingCall] = deque()
+        self.queries: deque[PendingCall] = deque()
         self.in_flight = InFlight()
-        self.refused: list[Call] = []
+        self.refused: list[PendingCall] = []
         self.retry_at = inf
         self.outcomes: list[tuple[int, bytes | Exception]] = []
         self.needs_leader = False
@@ -208,7 +219,7 @@ class CallTable:
         self._repeats: set[int] = set()
         # The queries that a second server also left unanswered, with that server's address. Kept until the next
         # `Welcome`.
-        self._suspects: dict[Call, str] = {}
+        self._suspects: dict[PendingCall, str] = {}
 
     # -- starting and ending calls
 
@@ -233,7 +244,7 @@ class CallTable:
         deadline = now + timeout_s
         if deadline - MAX_MARGIN_S < self._plan_at:
             self._plan_at = deadline - MAX_MARGIN_S
-        call = self.by_id[call_id] = Call(call_id, kind, body, deadline, seen, narrow, max_age_ms, timeout_s)
+        call = self.by_id[call_id] = PendingCall(call_id, kind, body, deadline, seen, narrow, max_age_ms, timeout_s)
         if self.in_flight.marks:
             self._mark([call])
         if not max_age_ms:
@@ -318,7 +329,7 @@ class CallTable:
         """
         if self.commands and self._session is None and not self._is_opening and not welcome.no_commands:
             self._is_opening = True
-            self.queries.append(Call(next(self._ids), OPEN, b"", inf))
+            self.queries.append(PendingCall(next(self._ids), OPEN, b"", inf))
         queue = self.commands or self.queries
         if len(self.commands) + len(self.queries) > 1 or self.in_flight.pending or queue[0].members:
             return [] if is_leaving else self._many_requests(welcome)
@@ -370,7 +381,7 @@ class CallTable:
             frames.append(encode_all(together, size, min(MAX_JOINED_BYTES, welcome.max_command_bytes)))
         return frames
 
-    def _pack_first(self, costs: CallCosts, welcome: Welcome) -> Call:
+    def _pack_first(self, costs: CallCosts, welcome: Welcome) -> PendingCall:
         """Combine the commands at the head of the queue into a pack, if at least two fit. Return the new head."""
         queue, session = self.commands, self._session
         if session is None or welcome.no_commands:
@@ -387,7 +398,7 @@ class CallTable:
         queue.appendleft(pack)
         return pack
 
-    def _prepare(self, call: Call, welcome: Welcome) -> bool:
+    def _prepare(self, call: PendingCall, welcome: Welcome) -> bool:
         """
         Prepare a call for sending, and assign a command its sequence number. Return False if the call must wait.
 
@@ -447,7 +458,7 @@ class CallTable:
             self._session = Session(reply.session, reply.window)
             self._is_opening = False
 
-    def _take_outcomes(self, pack: Call, outcomes: list[bytes]) -> None:
+    def _take_outcomes(self, pack: PendingCall, outcomes: list[bytes]) -> None:
         """Give each call of a pack its outcome."""
         members = pack.members
         if len(outcomes) != len(members):
@@ -471,7 +482,7 @@ class CallTable:
                 self._end(call, outcome)
         self._send_again(members)
 
-    def _send_narrowed(self, call: Call, refusal: Result, now: float) -> bool:
+    def _send_narrowed(self, call: PendingCall, refusal: Result, now: float) -> bool:
         """
         Re-encode a call for the active version of the class, which has rejected its original form, and queue it again.
 
@@ -498,7 +509,7 @@ class CallTable:
         self._send_again([call])
         return True
 
-    def _await_switch(self, call: Call, refusal: Result, now: float) -> bool:
+    def _await_switch(self, call: PendingCall, refusal: Result, now: float) -> bool:
         """
         Keep retrying a new watch that the active version has rejected, while the client's class has a higher version.
 
@@ -517,7 +528,7 @@ class CallTable:
         self._retry_later(call, now)
         return True
 
-    def _take_refusal(self, call: Call, refused: Refused, now: float) -> None:
+    def _take_refusal(self, call: PendingCall, refused: Refused, now: float) -> None:
         if refused.reason is Reason.NOT_LEADER:
             return  # `send_all_again` follows.
         if refused.reason is Reason.RESULT_LOST and call.kind is not OPEN:
@@ -552,7 +563,7 @@ class CallTable:
         if in_flight.marks != before:
             self._mark([*self.commands, *self.queries])
 
-    def _mark(self, unsent: Iterable[Call]) -> None:
+    def _mark(self, unsent: Iterable[PendingCall]) -> None:
         """
         Give each of these calls, and each call of these packs, its method's mark.
 
@@ -573,7 +584,7 @@ class CallTable:
 
     # -- sending again
 
-    def _retry_later(self, call: Call, now: float) -> None:
+    def _retry_later(self, call: PendingCall, now: float) -> None:
         """Schedule a refused call for `retry`. The first of the refused calls sets the pause for all of them."""
         # But a watch that is waiting for the switch must not hold up other calls.
         if not self.refused or self.refused[-1].kind is WATCH:
@@ -600,7 +611,7 @@ class CallTable:
         self.refused, self.retry_at = [], inf
         self._send_again(self.by_id.values())
 
-    def _send_again(self, calls: Iterable[Call]) -> None:
+    def _send_again(self, calls: Iterable[PendingCall]) -> None:
         """Put calls back into the queues."""
         again = dict.fromkeys(call.pack or call for call in calls if not call.is_over)
         self.queries.extend(call for call in again if call.kind is not COMMAND)
@@ -697,7 +708,7 @@ class CallTable:
         self._planned_id = next(reversed(self.by_id), 0)
         self._plan_at = inf
 
-    def _check_deadline(self, call: Call, now: float, problem: Callable[[], str]) -> float:
+    def _check_deadline(self, call: PendingCall, now: float, problem: Callable[[], str]) -> float:
         """Withdraw a command whose deadline is near, or end a call that is late. Return when to check it again."""
         if now < (due_at := call.deadline - self._margin.seconds(call.timeout_s, now)):
             return due_at
@@ -711,7 +722,7 @@ class CallTable:
             self._stop_waiting(call, f"no answer within {call.timeout_s:g} s; last problem: {problem()}")
         return call.deadline
 
-    def _unconfirm(self, call: Call, now: float) -> None:
+    def _unconfirm(self, call: PendingCall, now: float) -> None:
         """
         Note that the server is no longer monitoring this watch for changes. If the watch's timeout was suspended,
         restart it from now.
@@ -720,13 +731,13 @@ class CallTable:
             call.deadline = now + call.timeout_s
         call.is_unchanged = False
 
-    def _stop_waiting(self, call: Call, why: str) -> None:
+    def _stop_waiting(self, call: PendingCall, why: str) -> None:
         sent = call.pack or call
         if sent.may_have_run or sent.id in self.in_flight.pending:
             call.may_have_run = True
         self._fail(call, Unavailable(why))
 
-    def _fail(self, call: Call, error: Refusal) -> None:
+    def _fail(self, call: PendingCall, error: Refusal) -> None:
         """
         Fail a call whose last attempt did nothing. If an earlier attempt of a command may have run, report
         `OutcomeUnknown`.
@@ -734,7 +745,7 @@ class CallTable:
         is_unknown = call.may_have_run and call.kind is COMMAND
         self._end(call, OutcomeUnknown(0, str(error)) if is_unknown else error)
 
-    def _end(self, call: Call, outcome: bytes | Exception) -> None:
+    def _end(self, call: PendingCall, outcome: bytes | Exception) -> None:
         if call.members:
             for member in unpack(call):
                 # Each caller gets its own copy of the exception, or the tracebacks would accumulate.
@@ -743,7 +754,7 @@ class CallTable:
             self._forget(call)
             self.outcomes.append((call.id, outcome))
 
-    def _forget(self, call: Call) -> None:
+    def _forget(self, call: PendingCall) -> None:
         del self.by_id[call.id]
         call.is_over = True
         self._repeats.discard(call.id)

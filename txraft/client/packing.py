@@ -14,7 +14,7 @@ from math import inf
 
 import attrs
 
-from txraft.client.calls import COMMAND, Call
+from txraft.client.calls import COMMAND, PendingCall
 from txraft.typed.calls import packs
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.calls.wire import Pack, Welcome
@@ -35,7 +35,7 @@ class CallCosts:
     by_name: dict[str, int]
     by_start: dict[bytes, float] = attrs.field(factory=dict)
 
-    def first_of(self, calls: Iterable[Call], max_bytes: int, timeout_s: float) -> list[Call]:
+    def first_of(self, calls: Iterable[PendingCall], max_bytes: int, timeout_s: float) -> list[PendingCall]:
         """
         Return the longest prefix of `calls` that fits into one pack. All must share one timeout, as a pack is withdrawn
         whole.
@@ -69,16 +69,16 @@ class CallCosts:
             return inf
 
 
-def make_pack(pack_id: int, members: Sequence[Call]) -> Call:
+def make_pack(pack_id: int, members: Sequence[PendingCall]) -> PendingCall:
     """Create a pack of these commands, and link each of them to it."""
     body = packs.encode_pack([call.body for call in members])
-    pack = Call(pack_id, COMMAND, body, inf, is_alone=True, members=members, wanted=len(members))
+    pack = PendingCall(pack_id, COMMAND, body, inf, is_alone=True, members=members, wanted=len(members))
     # Link them in one step, which Ctrl-C can't interrupt. A member without the link would be sent twice.
     exhaust(map(setattr, members, repeat("pack"), repeat(pack)))
     return pack
 
 
-def must_unpack(pack: Call, welcome: Welcome) -> bool:
+def must_unpack(pack: PendingCall, welcome: Welcome) -> bool:
     """
     Return whether a pack must be split before it is sent, because it is too large or has abandoned calls.
 
@@ -90,7 +90,7 @@ def must_unpack(pack: Call, welcome: Welcome) -> bool:
     return is_unfit and not pack.may_have_run
 
 
-def rest_of(pack: Call, request_id: int) -> Pack:
+def rest_of(pack: PendingCall, request_id: int) -> Pack:
     """
     Return a request with only those calls of a sent pack that are still wanted.
 
@@ -101,7 +101,7 @@ def rest_of(pack: Call, request_id: int) -> Pack:
     return Pack(request_id, pack.session.id, pack.sequence, pack.session.lowest, body)
 
 
-def unpack(pack: Call) -> Sequence[Call]:
+def unpack(pack: PendingCall) -> Sequence[PendingCall]:
     """Dissolve a pack, and return its calls."""
     members = pack.members
     close_pack(pack)
@@ -110,7 +110,7 @@ def unpack(pack: Call) -> Sequence[Call]:
     return members
 
 
-def close_pack(pack: Call) -> None:
+def close_pack(pack: PendingCall) -> None:
     """Mark a pack as finished, and release its sequence number in the session."""
     # Clearing the members breaks the reference cycle, which would otherwise wait for the garbage collector.
     pack.is_over, pack.members = True, ()

@@ -32,7 +32,7 @@ from txraft.source_check.values import (
     NOTHING,
     REMOVING,
     SHAPE,
-    Call,
+    Arguments,
     Cause,
     Labels,
     Origin,
@@ -122,7 +122,7 @@ class Frame(abstract.ABC):
         self._changing: set[ast.AST] = set()  # The statements that change the state, including through calls.
 
     @abstract.abstractmethod
-    def call(self, callee: Value, call: Call, is_repeated: bool = False) -> Value:
+    def call(self, callee: Value, call: Arguments, is_repeated: bool = False) -> Value:
         """
         Call any value.
 
@@ -242,7 +242,7 @@ class Frame(abstract.ABC):
         name = self._mangled(name)
         member = member_of(owner.type, name)[1] if owner.type else None
         if type(member) is property and (setter := callee_of(self.run.project, member.fset)):
-            self.call(bind(Value(callees=(setter,)), owner), Call(None, [value], {}), is_repeated=True)
+            self.call(bind(Value(callees=(setter,)), owner), Arguments(None, [value], {}), is_repeated=True)
             return
         target = lookups.attribute(self, owner, name, is_read=False)
         is_shared = owner.place is not None or type(owner.live) is Module or issubclass(type(owner.live), type)

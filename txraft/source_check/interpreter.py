@@ -38,7 +38,7 @@ from txraft.source_check.values import (
     NOTHING,
     SHAPE,
     UNKNOWN,
-    Call,
+    Arguments,
     Callee,
     Cause,
     Labels,
@@ -107,7 +107,9 @@ class Run:
     def end(self, task: object) -> None:
         self._active.remove(task)
 
-    def enter(self, mode: Mode, callee: Callee, call: Call, title: str = "", why: str = "") -> tuple[Value, Effects]:
+    def enter(
+        self, mode: Mode, callee: Callee, call: Arguments, title: str = "", why: str = ""
+    ) -> tuple[Value, Effects]:
         """Interpret a method that txraft calls. Its result counts as used. For `title` and `why`, see `entry`."""
         self.mode, self.entry, self.overwritten, self.seed = mode, (title, why), set(), None
         frame = Interpreter(self, callee.function.module, title)
@@ -116,7 +118,7 @@ class Run:
         frame.use(without(result.all_labels(), Cause.ORDER))
         return result, frame.effects
 
-    def result_of(self, callee: Callee, call: Call, is_repeated: bool) -> tuple[Value, Effects]:
+    def result_of(self, callee: Callee, call: Arguments, is_repeated: bool) -> tuple[Value, Effects]:
         """Interpret a call, unless an earlier one had equal arguments. For `is_repeated`, see `Frame.call`."""
         function, given = callee.function, [*call.arguments, *call.keywords.values()]
         task = function.node, id(function.live), self.mode, self.has_rollback, self.reads is None
@@ -158,7 +160,7 @@ class Run:
                 frame = Interpreter(self, module, title)
                 frame.effects = caller.effects
                 with frame.at(statements[0]):
-                    call = Call(None, [record] if field.takes_self else [], {})
+                    call = Arguments(None, [record] if field.takes_self else [], {})
                     return frame.accepted(frame.call(value_of(self.project, field.factory), call))
         return NOTHING
 
@@ -468,7 +470,7 @@ class Interpreter(Frame):
         for item in items:
             managers.append(manager := self.evaluate(item.context_expr))
             enter = self.attribute(manager, "__enter__")
-            entered = self.call(enter, Call(None, [], {}), is_repeated=True) if enter.callees else manager
+            entered = self.call(enter, Arguments(None, [], {}), is_repeated=True) if enter.callees else manager
             if item.optional_vars:
                 self._assign(item.optional_vars, self.item(entered) if entered.kind is abc.Iterator else entered)
         undoes = self.effects.change_count != count
@@ -476,7 +478,7 @@ class Interpreter(Frame):
         end, self.locals, count = self.locals, dict(self.locals or {}), self.effects.change_count
         for manager in managers:
             if (leave := self.attribute(manager, "__exit__")).callees:
-                self.call(leave, Call(None, [], {}, is_partial=True), is_repeated=True)
+                self.call(leave, Arguments(None, [], {}, is_partial=True), is_repeated=True)
         self.locals = end
         # A context manager that changes the state is taken to be a transaction.
         if undoes or self.effects.change_count != count:
@@ -560,7 +562,9 @@ class Interpreter(Frame):
             items = merge([self.item(left), self.item(right)])
             return container(left.type, items, left.own_labels | right.own_labels | self.run.items)
         if left.is_a(dict) and right.is_a(dict):
-            return merge(library.call_function(self, "builtins.dict", Call(None, [each], {})) for each in (left, right))
+            return merge(
+                library.call_function(self, "builtins.dict", Arguments(None, [each], {})) for each in (left, right)
+            )
         return Value(labels_of([left, right]), left.type if left.is_a(int, str) and right.is_a(int, str) else None)
 
     def _logic(self, node: Any) -> Value:
@@ -607,7 +611,7 @@ class Interpreter(Frame):
         for key_node, value_node in zip(node.keys, node.values[:_MAX_ITEMS], strict=False):
             key, value = self.evaluate(key_node), self.evaluate(value_node)
             if key_node is None:
-                fields.update(library.call_function(self, "builtins.dict", Call(None, [value], {})).fields or {})
+                fields.update(library.call_function(self, "builtins.dict", Arguments(None, [value], {})).fields or {})
                 continue
             name = ITEM if key.constant is None else key.constant
             fields[name] = mix([fields[name], value]) if name is ITEM and name in fields else value
@@ -655,7 +659,7 @@ class Interpreter(Frame):
             return self.call(callee, self._arguments(node))
         return library.call_method(self, receiver, node.func.attr, self._arguments(node))
 
-    def _arguments(self, node: ast.Call) -> Call:
+    def _arguments(self, node: ast.Call) -> Arguments:
         arguments, keywords, is_partial = [], {}, False
         for each in node.args:
             value = self.evaluate(each.value if isinstance(each, ast.Starred) else each)
@@ -673,9 +677,9 @@ class Interpreter(Frame):
                 fields = value.fields if value.kind is dict and value.place is None else None
                 keywords |= {at: it for at, it in (fields or {}).items() if type(at) is str and at.isidentifier()}
                 is_partial |= fields is None or ITEM in fields
-        return Call(node, arguments, keywords, is_partial)
+        return Arguments(node, arguments, keywords, is_partial)
 
-    def call(self, callee: Value, call: Call, is_repeated: bool = False) -> Value:
+    def call(self, callee: Value, call: Arguments, is_repeated: bool = False) -> Value:
         """See `Frame`."""
         # A dispatcher that also serves commands has handlers that a query never reaches.
         if len(callee.callees) > 1 and self.run.mode is Mode.QUERY:
@@ -690,7 +694,7 @@ class Interpreter(Frame):
             self.change(callee, None, Store("next"))
         return library.call_function(self, callee.name, call).plus(callee.labels)
 
-    def _call_function(self, callee: Callee, call: Call, is_repeated: bool) -> Value:
+    def _call_function(self, callee: Callee, call: Arguments, is_repeated: bool) -> Value:
         given = [*callee.bound, *call.arguments, *call.keywords.values()]
         # Without the labels of the state, far more calls have equal arguments, and can share a result.
         carried = frozenset(label for each in given for label in each.labels if type(label) is State)
@@ -709,7 +713,7 @@ class Interpreter(Frame):
         is_argument = any(each.fields is result.fields for each in given)
         return (result if is_argument or result.place else result.mapped(lambda labels: labels)).plus(carried)
 
-    def interpret(self, call: Call) -> Value:
+    def interpret(self, call: Arguments) -> Value:
         """Interpret this frame's function, and return its result."""
         assert self.function is not None
         node = self.function.node
@@ -727,7 +731,7 @@ class Interpreter(Frame):
         results = [it.plus(labels) if is_decided and it is not NONE else it for it, labels, _ in self._returned]
         return merge([*results, *([NONE] if self.locals is not None else [])])
 
-    def _parameters(self, node: ast.arguments, call: Call) -> Locals:
+    def _parameters(self, node: ast.arguments, call: Arguments) -> Locals:
         names = [each.arg for each in (*node.posonlyargs, *node.args)]
         defaults = dict(zip(reversed(names), reversed(node.defaults), strict=False))
         defaults |= {it.arg: default for it, default in zip(node.kwonlyargs, node.kw_defaults, strict=True) if default}

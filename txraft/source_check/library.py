@@ -21,7 +21,7 @@ from txraft.source_check.values import (
     REMOVING,
     SHAPE,
     UNKNOWN,
-    Call,
+    Arguments,
     Callee,
     Cause,
     Labels,
@@ -70,7 +70,7 @@ _CHANGING |= {"difference_update", "intersection_update", "symmetric_difference_
 _SET_OPERATIONS = {"difference", "intersection", "symmetric_difference", "union"}
 
 
-def call_function(frame: Frame, name: str, call: Call) -> Value:
+def call_function(frame: Frame, name: str, call: Arguments) -> Value:
     """Return the result of a library's function or class, such as `builtins.sorted`. `name` is empty if unknown."""
     labels = without(call.labels, Cause.ORDER) | _differences(frame, name, call)
     if name == "functools.partial":
@@ -104,7 +104,7 @@ def call_function(frame: Frame, name: str, call: Call) -> Value:
     return found or Value(labels | labels_of(results) | frame.run.items, kind, fields=named)
 
 
-def _differences(frame: Frame, name: str, call: Call) -> Labels:
+def _differences(frame: Frame, name: str, call: Arguments) -> Labels:
     """Return the label for a function that differs between servers."""
     count, cause = _WITH_FEW_ARGUMENTS.get(name, (-1, None))
     if cause and len(call.arguments) + len(call.keywords) <= count and not call.is_partial:
@@ -123,14 +123,14 @@ def _has_text(value: Value) -> bool:
     return not value.is_a(numbers.Number, uuid.UUID)
 
 
-def _callbacks(frame: Frame, call: Call) -> list[Value]:
+def _callbacks(frame: Frame, call: Arguments) -> list[Value]:
     """Call the functions among the arguments, such as a `key`, with the items of the other arguments."""
     values = [*call.arguments, *call.keywords.values()]
     items = [frame.element(each) for each in call.arguments if not (each.callees or each.name)]
-    return [frame.call(each, Call(None, items, {}, is_partial=True)) for each in values if each.callees]
+    return [frame.call(each, Arguments(None, items, {}, is_partial=True)) for each in values if each.callees]
 
 
-def _reflect(frame: Frame, name: str, call: Call) -> Value | None:
+def _reflect(frame: Frame, name: str, call: Arguments) -> Value | None:
     """Handle the functions that inspect an object."""
     first = call.first
     match name.removeprefix("builtins."), call.source(1):
@@ -169,7 +169,7 @@ def _prefix_of(name: ast.expr) -> str:
     return ""
 
 
-def _collect(frame: Frame, name: str, call: Call, results: list[Value]) -> Value | None:
+def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> Value | None:
     """Handle the functions that build a collection from the items of others."""
     short = name.removeprefix("builtins.")
     if short in ("dict", "copy.copy") and call.first.is_a(abc.Mapping):
@@ -178,7 +178,7 @@ def _collect(frame: Frame, name: str, call: Call, results: list[Value]) -> Value
         shape = without(labels_of(call.arguments), Cause.ORDER) | frame.run.items
         return Value(kind=dict, fields={SHAPE: Value(shape), **call.keywords})
     if short == "collections.defaultdict":
-        return container(dict, frame.call(call.first, Call(None, [], {})), frame.run.items)
+        return container(dict, frame.call(call.first, Arguments(None, [], {})), frame.run.items)
     if name not in _SEQUENCES and short not in ("set", "frozenset", "sorted", "filter", "map", "zip", "enumerate"):
         return None
     sources = [(each, call.source(at)) for at, each in enumerate(call.arguments) if not (each.callees or each.name)]
@@ -199,7 +199,7 @@ def _collect(frame: Frame, name: str, call: Call, results: list[Value]) -> Value
     return container(_SEQUENCES.get(name, abc.Iterator), merge(items), shape | order | labels_of(results))
 
 
-def _select(frame: Frame, name: str, call: Call, results: list[Value]) -> Value | None:
+def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> Value | None:
     """Handle the functions that return an item or a property of a collection."""
     first, source = call.first, call.source(0)
     match name:
@@ -247,7 +247,7 @@ def _copy(frame: Frame, value: Value) -> Value:
     return Value(kind=value.kind, fields=known | {SHAPE: Value(shape), KEY: key_of(value)})
 
 
-def call_method(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
+def call_method(frame: Frame, receiver: Value, name: str, call: Arguments) -> Value:
     """Return the result of a method that isn't the user's, and apply its change to the receiver."""
     source: Any = call.node and getattr(call.node.func, "value", None)
     member = getattr(receiver.type, name, None) if hasattr(receiver.type, "wake_at") else None
@@ -271,7 +271,7 @@ def call_method(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
     return _read(frame, receiver, name, call)
 
 
-def _call_part(frame: Frame, part: Value, method: Any, call: Call, source: ast.expr) -> Value:
+def _call_part(frame: Frame, part: Value, method: Any, call: Arguments, source: ast.expr) -> Value:
     """Handle a method of one of txraft's ready-made parts."""
     if getattr(method, "txraft_kind", "") == "command":
         # `put` numbers the jobs in the order of the calls.
@@ -281,7 +281,7 @@ def _call_part(frame: Frame, part: Value, method: Any, call: Call, source: ast.e
     return Value(part.labels | without(call.labels, Cause.ORDER), fields={})
 
 
-def _use_generator(frame: Frame, generator: Value, name: str, call: Call, source: ast.expr) -> Value:
+def _use_generator(frame: Frame, generator: Value, name: str, call: Arguments, source: ast.expr) -> Value:
     if name in ("seed", "setstate") and call.arguments and generator.fields is not None:
         generator.fields[SHAPE] = Value(call.labels)
         frame.reset(generator)
@@ -290,14 +290,14 @@ def _use_generator(frame: Frame, generator: Value, name: str, call: Call, source
     return _draw(frame, generator, call, source, NOTHING)
 
 
-def _draw(frame: Frame, generator: Value, call: Call, source: ast.expr, drawn: Value) -> Value:
+def _draw(frame: Frame, generator: Value, call: Arguments, source: ast.expr, drawn: Value) -> Value:
     is_seeded = not origins(generator.own_labels, Cause.RANDOM)
     if type(generator.place) is Variable and generator.is_a(random.Random) and is_seeded:
         frame.change(generator, source, Store("next"))
     return Value(drawn.labels | generator.own_labels | without(call.labels, Cause.ORDER), fields={})
 
 
-def _change(frame: Frame, receiver: Value, name: str, call: Call, source: ast.expr) -> Value:
+def _change(frame: Frame, receiver: Value, name: str, call: Arguments, source: ast.expr) -> Value:
     """Handle a method that changes a container."""
     key = call.first.constant
     if name == "sort":
@@ -325,7 +325,7 @@ def _change(frame: Frame, receiver: Value, name: str, call: Call, source: ast.ex
     return NOTHING
 
 
-def _read(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
+def _read(frame: Frame, receiver: Value, name: str, call: Arguments) -> Value:
     """Handle a method that doesn't change its receiver."""
     shape = without(receiver.own_labels, Cause.ORDER)
     if receiver.is_a(abc.Mapping) or (receiver.type is None and receiver.place is not None):

@@ -28,7 +28,7 @@ from txraft.source_check.values import (
     NOTHING,
     TIME,
     UNKNOWN,
-    Call,
+    Arguments,
     Callee,
     Cause,
     State,
@@ -45,7 +45,7 @@ from txraft.util.fields import fields_of, is_record, post_init_name
 if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
 
-_NO_ARGUMENTS = Call(None, [], {})
+_NO_ARGUMENTS = Arguments(None, [], {})
 
 
 def global_name(frame: Frame, module: Module, name: str) -> Value:
@@ -231,7 +231,7 @@ def _method(frame: Frame, owner: Value, member: Any, callee: Callee) -> Value:
     return bind(function, owner) if callable(member) else frame.call(bind(function, owner), _NO_ARGUMENTS)
 
 
-def construct(frame: Frame, kind: type, call: Call, instance: Value | None = None) -> Value:
+def construct(frame: Frame, kind: type, call: Arguments, instance: Value | None = None) -> Value:
     """Return a new instance of one of the user's classes, after running its constructor or filling its fields."""
     if any(base.__name__ == "BaseSettings" for base in kind.__mro__):
         return _settings(frame, kind)
@@ -257,7 +257,7 @@ def construct(frame: Frame, kind: type, call: Call, instance: Value | None = Non
             value = value.mapped(lambda labels: without(labels, Cause.ORDER)) if field.converter else value
             instance.fields[field.name] = as_passed(value) if is_empty(field.default) else value
     if finisher := callee_of(frame.run.project, member_of(kind, post_init_name(kind))[1]):
-        frame.call(bind(Value(callees=(finisher,)), instance), Call(None, [], {}, True), is_repeated=True)
+        frame.call(bind(Value(callees=(finisher,)), instance), Arguments(None, [], {}, True), is_repeated=True)
     return instance
 
 

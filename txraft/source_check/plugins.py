@@ -12,7 +12,7 @@ from txraft.source_check.interpreter import Interpreter, Run
 from txraft.source_check.ledger import Finding, Ledger
 from txraft.source_check.names import callee_of, member_of
 from txraft.source_check.source import ALLOWED, LOGS, Function, Project
-from txraft.source_check.values import NOTHING, TIME, Call, Cause, Labels, State, Value, labels_of
+from txraft.source_check.values import NOTHING, TIME, Arguments, Cause, Labels, State, Value, labels_of
 
 _STUBS = "docs/plugin-snapshots.md#if-snapshot-or-restore-is-a-stub"
 _ADVICE: dict[Cause | str, str] = {
@@ -52,11 +52,11 @@ def findings_in_plugin(machine: Any) -> list[Finding]:
     run = Run(project := Project(kind), ledger := Ledger(_ADVICE))
     if (module := project.module(kind.__module__)) is None:
         raise OSError(f"the module {kind.__module__} has no source file")
-    made = lookups.construct(Interpreter(run, module, kind.__name__), kind, Call(None, [], {}, is_partial=True))
+    made = lookups.construct(Interpreter(run, module, kind.__name__), kind, Arguments(None, [], {}, is_partial=True))
     own = Value(kind=kind, live=machine, place=State(kind, ""), fields=made.fields)
 
     def enter(mode: Mode, name: str, why: str = "") -> tuple[Value, Effects]:
-        callee, call = callee_of(project, member_of(kind, name)[1]), Call(None, [own, *_TIMES.get(name, ())], {})
+        callee, call = callee_of(project, member_of(kind, name)[1]), Arguments(None, [own, *_TIMES.get(name, ())], {})
         return run.enter(mode, callee, call, f"{kind.__name__}.{name}", why) if callee else (NOTHING, Effects())
 
     # This run also shows the classes of the objects that commands put into the state.

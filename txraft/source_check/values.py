@@ -180,7 +180,7 @@ NOTHING = Value()
 NONE = Value(kind=types.NoneType, truth=False)
 
 
-class Call(NamedTuple):
+class Arguments(NamedTuple):
     """
     The arguments of a call.
 
@@ -201,10 +201,10 @@ class Call(NamedTuple):
     def labels(self) -> Labels:
         return labels_of([*self.arguments, *self.keywords.values()])
 
-    def with_values(self, values: list[Value]) -> Call:
+    def with_values(self, values: list[Value]) -> Arguments:
         """Return a call with other arguments: any positional ones, followed by one for each keyword."""
         count = len(values) - len(self.keywords)
-        return Call(None, values[:count], dict(zip(self.keywords, values[count:], strict=True)), self.is_partial)
+        return Arguments(None, values[:count], dict(zip(self.keywords, values[count:], strict=True)), self.is_partial)
 
     def source(self, position: int) -> Any:
         """Return the expression of a positional argument, or else the call's."""

@@ -1,8 +1,8 @@
 """
 The manhole's commands: the syntax of an input line, the command table, and running a command for a user.
 
-`parse` turns a line into a `Call` without evaluating anything. `Commands` is the table, with the help for each command.
-`CommandRunner` runs commands for one user, logs them, and reports their progress.
+`parse` turns a line into a `ParsedLine` without evaluating anything. `Commands` is the table, with the help for each
+command. `CommandRunner` runs commands for one user, logs them, and reports their progress.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ Literal = str | int
 
 
 @attrs.frozen
-class Call:
+class ParsedLine:
     """A parsed input line: a command name and its arguments, neither of which has been validated yet."""
 
     name: str
@@ -62,9 +62,9 @@ class Call:
         return f"{self.name}({', '.join([*map(repr, self.positional), *named])})"
 
 
-def parse(line: str) -> Call | None:
+def parse(line: str) -> ParsedLine | None:
     """
-    Parse a line such as `log(1, 20)` or `log 1 20` into a `Call`, or return None if the line is blank.
+    Parse a line such as `log(1, 20)` or `log 1 20`, or return None if the line is blank.
 
     The form with parentheses uses Python's parser, but only a single call with string and integer literals is accepted.
 
@@ -84,14 +84,14 @@ def parse(line: str) -> Call | None:
         raise _not_a_command()
     if any(word.startswith("--") for word in words):
         raise BadRequest("commands have no flags here; type help for a list, or use raftctl")
-    return Call(words[0], tuple(map(_parse_word, words[1:])))
+    return ParsedLine(words[0], tuple(map(_parse_word, words[1:])))
 
 
 def _parse_word(word: str) -> Literal:
     return int(word) if re.fullmatch(r"\d{1,18}", word, re.ASCII) else word.strip("\"'")
 
 
-def _parse_call(text: str) -> Call:
+def _parse_call(text: str) -> ParsedLine:
     try:
         with warnings.catch_warnings():
             # Python warns about unknown escapes in strings, and the warning would be logged with the line.
@@ -105,7 +105,7 @@ def _parse_call(text: str) -> Call:
     # A `**` argument has no name.
     if "" in named:
         raise _not_a_command()
-    return Call(tree.func.id, tuple(map(_literal, tree.args)), named)
+    return ParsedLine(tree.func.id, tuple(map(_literal, tree.args)), named)
 
 
 def _literal(tree: ast.expr) -> Literal:
@@ -145,7 +145,7 @@ class Command:
     details: str
     run: Callable[..., Lines | Deferred[Lines]]
 
-    def bind(self, commands: Commands, call: Call) -> Callable[[], Any]:
+    def bind(self, commands: Commands, call: ParsedLine) -> Callable[[], Any]:
         """
         Return `run` with the arguments of `call` bound to it.
 
@@ -206,7 +206,7 @@ class Commands:
         """Return the names of all commands, in the order of the help, and then raftctl's names for them."""
         return [*_COMMANDS, *_RAFTCTL_NAMES]
 
-    def prepare(self, call: Call) -> Callable[[], Deferred[Lines]]:
+    def prepare(self, call: ParsedLine) -> Callable[[], Deferred[Lines]]:
         """
         Validate `call`, and return a function that executes it. Once validated, `call` is safe to log.
 
@@ -365,7 +365,7 @@ class QueuedChange:
     is_cancelled: bool = attrs.field(default=False, eq=False)
 
     @classmethod
-    def of(cls, call: Call, leader_id: str) -> QueuedChange:
+    def of(cls, call: ParsedLine, leader_id: str) -> QueuedChange:
         """Create the `QueuedChange` for a validated call. A server without a port gets the leader's port."""
         name = _RAFTCTL_NAMES.get(call.name, call.name)
         texts = inspect.signature(_COMMANDS[name].run).bind(None, *call.positional, **call.named).args[1:]
@@ -483,7 +483,7 @@ class CommandRunner:
             return self._refuse(error)
         return Outcome([]) if call is None else self.run(call)
 
-    def run(self, call: Call) -> Outcome | Deferred[Outcome]:
+    def run(self, call: ParsedLine) -> Outcome | Deferred[Outcome]:
         """
         Run a command. Return its outcome if it finishes immediately, or else a Deferred, which never fails.
 

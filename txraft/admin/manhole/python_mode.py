@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from txraft.admin.manhole.commands import Call, CommandRunner, Commands, Outcome, User, parse
+from txraft.admin.manhole.commands import CommandRunner, Commands, Outcome, ParsedLine, User, parse
 from txraft.admin.manhole.terminal import QUIT, BoundedTerminal
 from txraft.admin.problems import BadRequest, problem_of
 from txraft.errors import TxraftError
@@ -155,7 +155,7 @@ class CommandFunction:
         self._name = name
 
     def __call__(self, *positional: Any, **named: Any) -> Text | Deferred[Text]:
-        asked = self._runner.run(Call(self._name, positional, named))
+        asked = self._runner.run(ParsedLine(self._name, positional, named))
         return _text(asked) if isinstance(asked, Outcome) else asked.addCallback(_late_text)
 
     def __repr__(self) -> str:

@@ -1,9 +1,10 @@
 """
-The general mechanism for Redis commands, `Call`, and helpers for implementing them.
+The general mechanism for Redis commands, `CommandSpec`, and helpers for implementing them.
 
-Most commands are a function plus a `Call` row in their module's table. The log stores the name and the arguments as the
-client sent them, so a new command needs no encoding of its own. A command's behavior must never change, because servers
-replay old logs. The oldest commands, such as SET, have a more compact encoding in `txraft.kv.store.entries` instead.
+Most commands are a function plus a `CommandSpec` row in their module's table. The log stores the name and the arguments
+as the client sent them, so a new command needs no encoding of its own. A command's behavior must never change, because
+servers replay old logs. The oldest commands, such as SET, have a more compact encoding in `txraft.kv.store.entries`
+instead.
 """
 
 from __future__ import annotations
@@ -60,11 +61,11 @@ def counts_of(arity: int, most: int) -> range:
 
 NO_KEYS, ONE_KEY, TWO_KEYS, ALL_KEYS = (0, 0, 0), (1, 1, 1), (1, 2, 1), (1, -1, 1)
 COUNTED_KEYS = (2, -1, 1)
-"""A value for `Call.keys`, for commands whose first argument is the number of keys that follow."""
+"""A value for `CommandSpec.keys`, for commands whose first argument is the number of keys that follow."""
 
 
 @attrs.frozen
-class Call:
+class CommandSpec:
     """
     The definition of one Redis command. See `Command` for the fields that aren't described here.
 

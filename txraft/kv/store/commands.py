@@ -25,8 +25,8 @@ from txraft.kv.store.calls import (
     NO_KEYS,
     ONE_KEY,
     Access,
-    Call,
     CallRefused,
+    CommandSpec,
     Given,
     check_cursor,
     check_pattern,
@@ -222,7 +222,7 @@ def _expires_ms(unit: bytes, amount: bytes) -> int:
     return scale * int(amount) if scale and len(amount) < 15 and amount.isdigit() and amount[0] != 0x30 else 0
 
 
-def _setex(call: Call, unit: bytes) -> Encode:
+def _setex(call: CommandSpec, unit: bytes) -> Encode:
     def encode(limits: Limits, arguments: Arguments) -> bytes:
         _, key, amount, value = arguments
         check_key(limits, key)
@@ -315,13 +315,13 @@ def _scan(limits: Limits, arguments: Arguments) -> bytes:
     return pack_scan(cursor, min(count, _MAX_COUNT), pattern, kind)
 
 
-def _command_of(call: Call) -> Command:
+def _command_of(call: CommandSpec) -> Command:
     kind = Kind.WRITE if call.access is Access.WRITE else Kind.READ
     return _by_name(call.name, call.arity, kind, call.keys, call.given, call.since)
 
 
 def _by_name(name: str, arity: int, kind: Kind, keys: tuple[int, int, int], added: Given, since: int = 2) -> Command:
-    """Build the table row for a command that is encoded as its name and arguments. See `Call`."""
+    """Build the table row for a command that is encoded as its name and arguments. See `CommandSpec`."""
     op: Op | Query = Op.CALL if kind is Kind.WRITE else Query.CALL
     first, last, step = keys
     places, word = slice(first, last + 1 or None, step or None), name.encode()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from txraft.kv.store.calls import Access, Call, CallRefused, integer
+from txraft.kv.store.calls import Access, CallRefused, CommandSpec, integer
 from txraft.kv.store.values import MAX_INTEGER, MIN_INTEGER, SYNTAX_ERROR, Keyspace, Refused, printable
 
 _UNITS: dict[bytes, tuple[int, bool]] = {
@@ -238,21 +238,21 @@ def _remaining(unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
 
 
 CALLS = (
-    Call("expire", -3, Access.WRITE, _expire("expire", b"EX")),
-    Call("expireat", -3, Access.WRITE, _expire("expireat", b"EXAT")),
-    Call("expiretime", 2, Access.READ, _remaining(b"EXAT")),
-    Call("getex", -2, Access.WRITE, _getex),
-    Call("persist", 2, Access.WRITE, _persist),
-    Call("pexpire", -3, Access.WRITE, _expire("pexpire", b"PX")),
-    Call("pexpireat", -3, Access.WRITE, _expire("pexpireat", b"PXAT")),
-    Call("pexpiretime", 2, Access.READ, _remaining(b"PXAT")),
-    Call("pttl", 2, Access.READ, _remaining(b"PX")),
-    Call("ttl", 2, Access.READ, _remaining(b"EX")),
+    CommandSpec("expire", -3, Access.WRITE, _expire("expire", b"EX")),
+    CommandSpec("expireat", -3, Access.WRITE, _expire("expireat", b"EXAT")),
+    CommandSpec("expiretime", 2, Access.READ, _remaining(b"EXAT")),
+    CommandSpec("getex", -2, Access.WRITE, _getex),
+    CommandSpec("persist", 2, Access.WRITE, _persist),
+    CommandSpec("pexpire", -3, Access.WRITE, _expire("pexpire", b"PX")),
+    CommandSpec("pexpireat", -3, Access.WRITE, _expire("pexpireat", b"PXAT")),
+    CommandSpec("pexpiretime", 2, Access.READ, _remaining(b"PXAT")),
+    CommandSpec("pttl", 2, Access.READ, _remaining(b"PX")),
+    CommandSpec("ttl", 2, Access.READ, _remaining(b"EX")),
 )
 
-SETEX = Call("setex", 4, Access.WRITE, _setex("setex", b"EX"), grows=True)
-PSETEX = Call("psetex", 4, Access.WRITE, _setex("psetex", b"PX"), grows=True)
+SETEX = CommandSpec("setex", 4, Access.WRITE, _setex("setex", b"EX"), grows=True)
+PSETEX = CommandSpec("psetex", 4, Access.WRITE, _setex("psetex", b"PX"), grows=True)
 """SETEX and PSETEX use these calls only for invalid or very long TTLs, and otherwise the faster `Op.SET_EXPIRING`."""
 
-SET_WITH_OPTIONS = Call("set if", -4, Access.WRITE, _set_with_options, grows=True)
+SET_WITH_OPTIONS = CommandSpec("set if", -4, Access.WRITE, _set_with_options, grows=True)
 """SET with options that `Op.SET_WITH` doesn't have. Clients can't send this name."""

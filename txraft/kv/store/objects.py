@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
-from txraft.kv.store.calls import Access, Call, integer
+from txraft.kv.store.calls import Access, CommandSpec, integer
 from txraft.kv.store.containers import Hash, PlainSet, SortedSet
 from txraft.kv.store.values import (
     KEY_BYTES,
@@ -118,6 +118,6 @@ def _unknown(keys: Keyspace, command: bytes, subcommand: bytes) -> object:
 
 
 CALLS = (
-    Call("memory", -2, Access.READ, _memory, (2, 2, 1)),
-    Call("object", -2, Access.READ, _object, (2, 2, 1)),
+    CommandSpec("memory", -2, Access.READ, _memory, (2, 2, 1)),
+    CommandSpec("object", -2, Access.READ, _object, (2, 2, 1)),
 )

@@ -23,8 +23,8 @@ from txraft.kv.store.budget import Budget, OverBudget
 from txraft.kv.store.calls import (
     NO_KEYS,
     Access,
-    Call,
     CallRefused,
+    CommandSpec,
     Given,
     integer,
 )
@@ -390,10 +390,10 @@ def _script(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 CALLS = (
-    Call("eval", -3, Access.WRITE, _eval(False, False), NO_KEYS, Given.CONTEXT),
-    Call("eval_ro", -3, Access.WRITE, _eval(False, True), NO_KEYS, Given.CONTEXT),
-    Call("evalsha", -3, Access.WRITE, _eval(True, False), NO_KEYS, Given.CONTEXT),
-    Call("evalsha_ro", -3, Access.WRITE, _eval(True, True), NO_KEYS, Given.CONTEXT),
-    Call("script", -2, Access.WRITE, _script, NO_KEYS),
+    CommandSpec("eval", -3, Access.WRITE, _eval(False, False), NO_KEYS, Given.CONTEXT),
+    CommandSpec("eval_ro", -3, Access.WRITE, _eval(False, True), NO_KEYS, Given.CONTEXT),
+    CommandSpec("evalsha", -3, Access.WRITE, _eval(True, False), NO_KEYS, Given.CONTEXT),
+    CommandSpec("evalsha_ro", -3, Access.WRITE, _eval(True, True), NO_KEYS, Given.CONTEXT),
+    CommandSpec("script", -2, Access.WRITE, _script, NO_KEYS),
 )
 NAMES = frozenset(call.name for call in CALLS)

@@ -131,7 +131,7 @@ class Connection:
         # The date functions that have been overridden, as (name, argument count).
         self._modified: set[tuple[str, int]] = set()
         # The schema's date calls that must not use 'now'; see `txraft.parts.database.dates`.
-        self._fixed: list[dates.Call] = []
+        self._fixed: list[dates.CallSite] = []
         self._respelled: dict[str, str] = {}
         self._files = _Files(_Main(pages, self._weakly(Connection._on_reading)), self._weakly(Connection._julian_ms))
         self._dates = dates.Dates(self._files.name)
@@ -504,7 +504,7 @@ class Connection:
     def _modified_date(self, name: str, *arguments: Any) -> Any:
         return self._dates.with_clock(name, arguments, self._fixed_calls)
 
-    def _fixed_calls(self) -> list[dates.Call]:
+    def _fixed_calls(self) -> list[dates.CallSite]:
         """
         Return the schema's date function calls that must not use `'now'` during the running statement.
 

@@ -28,7 +28,7 @@ FIXED = "'now' is not allowed in an index, a generated column or a CHECK, also a
 _NOW = "strftime('%Y-%m-%d %H:%M:%f')"
 
 
-class Call(NamedTuple):
+class CallSite(NamedTuple):
     """
     A date function call with modifiers, as found in the text of a statement.
 
@@ -81,7 +81,7 @@ class Dates:
                 raise DatabaseError(str(error)) from None
         raise DatabaseError(f"{name}() would use {advice}")
 
-    def with_clock(self, name: str, arguments: Sequence[Any], fixed: Callable[[], Iterable[Call]]) -> Any:
+    def with_clock(self, name: str, arguments: Sequence[Any], fixed: Callable[[], Iterable[CallSite]]) -> Any:
         """
         Evaluate a date function with modifiers, allowing the cluster's clock but not the host's time zone.
 
@@ -123,7 +123,7 @@ def _in_generated_column(name: str, count: int) -> str:
 # -- finding date calls in SQL text
 
 
-def fixed_calls(sql: str) -> list[Call]:
+def fixed_calls(sql: str) -> list[CallSite]:
     """
     Return the date function calls that a CREATE or ALTER puts into an index, a generated column or a CHECK.
 
@@ -158,7 +158,7 @@ def _fixed_words(sql: str) -> list[str]:
     return tokens
 
 
-def with_plain_now(sql: str, fixed: Sequence[Call]) -> str:
+def with_plain_now(sql: str, fixed: Sequence[CallSite]) -> str:
     """
     Rewrite literal `'now'` arguments to an equivalent expression, so that they can't match a call in `fixed`.
 
@@ -172,13 +172,13 @@ def with_plain_now(sql: str, fixed: Sequence[Call]) -> str:
     return sql
 
 
-def calls_in(tokens: list[str]) -> Iterator[Call]:
+def calls_in(tokens: list[str]) -> Iterator[CallSite]:
     """Yield the date function calls with modifiers in `tokens`, which is a result of `words`."""
     for at, token in enumerate(tokens[:-1]):
         if tokens[at + 1] == "(" and (plain := WITHOUT_MODIFIERS.get(name := token.strip('"`[]'))):
             arguments = _arguments(tokens, at + 1)
             if len(arguments) > plain:
-                yield Call(name, tuple(_text(tokens[each]) for each in arguments), arguments[plain - 1].start)
+                yield CallSite(name, tuple(_text(tokens[each]) for each in arguments), arguments[plain - 1].start)
 
 
 def _arguments(tokens: list[str], opening: int) -> list[slice]:

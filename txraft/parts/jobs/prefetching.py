@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-Call = tuple[Any, ...]
+CommandCall = tuple[Any, ...]
 """A command and its arguments."""
 
 
@@ -40,7 +40,7 @@ class Batch(Generic[T]):
 
     def __init__(self, jobs: Jobs[T], queue: str, lease: timedelta, keeper: leases.Keeper) -> None:
         self.name = _new_name()
-        self.failure: Call | None = None
+        self.failure: CommandCall | None = None
         self._jobs, self._queue, self._lease, self._keeper = jobs, queue, lease, keeper
         self._lock = leases.real_lock()
         self._waiting: deque[Job[T]] = deque()
@@ -111,7 +111,7 @@ class Batch(Generic[T]):
             self._is_reported_once = False
             return (*self._reported, *self._done)
 
-    def finishing(self) -> Call | None:
+    def finishing(self) -> CommandCall | None:
         """Return the command that reports the finished jobs without claiming more, or None if no job is finished."""
         done = self.done()
         if len(done) > 1:
@@ -129,7 +129,7 @@ class Batch(Generic[T]):
             # report arrived first.
             warn_of_refused({*refused} & {job_id for job_id, _ in done})
 
-    def goodbyes(self) -> list[Call]:
+    def goodbyes(self) -> list[CommandCall]:
         """
         Return the commands that report the finished jobs, and then give back all others, including the current job.
         """
@@ -153,7 +153,7 @@ class Batch(Generic[T]):
 
     # -- any thread
 
-    def give_back(self, of_round: object = None) -> Call | None:
+    def give_back(self, of_round: object = None) -> CommandCall | None:
         """
         Report the finished jobs, and give back all others except the current job.
 
@@ -169,13 +169,13 @@ class Batch(Generic[T]):
             name = self._old_name = self.name
             self.name, done, self._done = new_name, tuple(self._done), []
             self._reported, self._is_reported_once = done, True
-            call: Call = self._jobs._txraft_report, name, done, self._current
+            call: CommandCall = self._jobs._txraft_report, name, done, self._current
             if not done and self._current is None:
                 call = self._jobs.leave, name, self._queue
         self._send(call, done, leases.clock() + self._lease.total_seconds())
         return call
 
-    def _send(self, call: Call, done: Done, until: float, is_repeated: bool = False) -> None:
+    def _send(self, call: CommandCall, done: Done, until: float, is_repeated: bool = False) -> None:
         """
         Send a command, and retry it after transient errors up to `until`, when the leases may have expired anyway.
         """

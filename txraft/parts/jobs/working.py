@@ -20,7 +20,7 @@ from txraft.client import Remote
 from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
 from txraft.parts.arguments import MAX_ERROR, ZERO
-from txraft.parts.jobs.prefetching import Batch, Call, warn_of_refused
+from txraft.parts.jobs.prefetching import Batch, CommandCall, warn_of_refused
 from txraft.parts.jobs.records import Claimed
 from txraft.parts.jobs.retries import RetryIn, choice_in
 from txraft.parts.jobs.state import Done, Jobs, Offer, payload_type
@@ -257,7 +257,7 @@ class _Loop(Generic[T]):
         # The last result of `Jobs._txraft_readable`. An offer of every job is reused until the next deployment.
         self._offer, self._skipped_id = _NO_OFFER, 0
         self._timeouts = 0  # Consecutive claims that succeeded, but whose payload didn't arrive.
-        self._goodbyes: list[Call] = []  # Pending commands that end this loop's leases.
+        self._goodbyes: list[CommandCall] = []  # Pending commands that end this loop's leases.
         self._interrupt: Callable[[], object] | None = None
         self._is_closed = False
         worker._loops.append(self)
@@ -658,7 +658,7 @@ class _Loop(Generic[T]):
         log.warning("job %d counts as an ordinary failure: RetryIn and GiveUp need txraft 0.15 on all servers", job_id)
         return await remote.call(self._jobs.fail, job_id, token, reason)
 
-    async def _say_goodbye(self, *calls: Call) -> None:
+    async def _say_goodbye(self, *calls: CommandCall) -> None:
         """Try briefly to send commands that end leases. Any that fail are retried when the loop ends."""
         self._goodbyes += calls
         await self._leave(self.remote)
@@ -740,7 +740,7 @@ class _Loop(Generic[T]):
             self._goodbyes += self._release_calls()
             self.leave_blocking()
 
-    def _release_calls(self) -> list[Call]:
+    def _release_calls(self) -> list[CommandCall]:
         """Return the commands that release the jobs of a loop that may never resume. A running job isn't released."""
         if self._is_closed:
             return []

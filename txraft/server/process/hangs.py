@@ -62,7 +62,7 @@ _log = Logger()
 
 
 @attrs.frozen
-class Call:
+class RunningCall:
     """
     Describes a state machine call that is still running, for a warning that it is slow.
 
@@ -81,7 +81,7 @@ class Call:
     can_skip: bool = False
 
 
-def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> Call | None:
+def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> RunningCall | None:
     """
     Describe the state machine call that is running in a stack, whose outermost frame comes first.
 
@@ -95,11 +95,11 @@ def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None)
             inside = stack[depth:]
             if any(package_of(each) in _DEBUGGERS for each in inside):
                 return None
-            return _call_for_entry(inside, position) if is_entry else Call(frame, *_method_and_lines(inside))
+            return _call_for_entry(inside, position) if is_entry else RunningCall(frame, *_method_and_lines(inside))
     return None
 
 
-def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> Call:
+def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> RunningCall:
     run, (method, lines) = stack[0].f_locals["run"], _method_and_lines(stack)
     first, last, number = run.first_index, run.last_index, None
     of_machine = next((frame for frame in stack if not module_of(frame).startswith(_NODE_MODULES)), stack[0])
@@ -113,7 +113,9 @@ def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None]
     if number is not None:
         where += f" (call {number + 1} of its pack)"
     can_skip = not is_timer and not any(module_of(frame) in _VERSION_SWITCH_MODULES for frame in stack)
-    return Call(stack[0], f"{method} at {where}", lines, str(first) if first == last else f"{first}-{last}", can_skip)
+    return RunningCall(
+        stack[0], f"{method} at {where}", lines, str(first) if first == last else f"{first}-{last}", can_skip
+    )
 
 
 def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
@@ -188,7 +190,7 @@ class HangWatch:
         # The remaining attributes belong to the watchdog thread. The times are measured from the last change of
         # `_progress`.
         self._progress: object = None
-        self._call: Call | None = None
+        self._call: RunningCall | None = None
         self._running_s = self._stopping_s = self._warned_s = 0.0
 
     def start(self) -> None:
@@ -261,7 +263,7 @@ class HangWatch:
             _log.info("{call} took about {seconds:.0f} s; the server waited for it", call=call.title, seconds=seconds)
         self._call, self._running_s, self._stopping_s, self._warned_s = None, 0.0, 0.0, 0.0
 
-    def _warn(self, call: Call) -> None:
+    def _warn(self, call: RunningCall) -> None:
         _log.warn(
             "{call} has run for {seconds:.0f} s, now at {lines}. This server is blocked until it ends. {advice}",
             call=call.title,
@@ -270,14 +272,14 @@ class HangWatch:
             advice=self._advice(call),
         )
 
-    def _advice(self, call: Call) -> str:
+    def _advice(self, call: RunningCall) -> str:
         stop = "stop the servers" if self.signals is not None else "end the programs with `kill -9`"
         advice = f"If the call never ends, {stop} and correct the state machine"
         if not call.can_skip:
             return advice
         return f"{advice}, or leave the entry out with `raftctl recover --skip-failing {call.entries}`"
 
-    def _wait_or_exit(self, call: Call, passed_s: float) -> None:
+    def _wait_or_exit(self, call: RunningCall, passed_s: float) -> None:
         if not self._stopping_s:
             _log.warn("the shutdown is waiting up to {seconds:g} s for {call}", call=call.title, seconds=STOP_S)
         self._stopping_s += passed_s

@@ -48,7 +48,7 @@ class Operation:
 
 
 @attrs.define(eq=False)
-class Call:
+class OpenOperation:
     """An operation in progress. Call `returned` or `refused` once. Without either, its outcome is unknown."""
 
     _recorder: HistoryRecorder
@@ -82,15 +82,15 @@ class HistoryRecorder:
         self._free: list[int] = []
         self._processes = 0
 
-    def call(self, key: bytes, operation: str, argument: Value = None) -> Call:
-        """Record the start of an operation, and return the `Call` with which to record its outcome."""
+    def call(self, key: bytes, operation: str, argument: Value = None) -> OpenOperation:
+        """Record the start of an operation, and return the `OpenOperation` with which to record its outcome."""
         if self._free:
             process = heapq.heappop(self._free)
         else:
             process, self._processes = self._processes, self._processes + 1
         started = Operation(process, key, operation, argument, None, self._tick(), None)
         self._operations[started.call_ns] = started
-        return Call(self, started)
+        return OpenOperation(self, started)
 
     def history(self) -> list[Operation]:
         """Return all operations so far, in the order of their calls. Those in progress are open."""

@@ -14,7 +14,7 @@ from zope.interface import alsoProvides, implementer
 from txraft.errors import OutcomeUnknown
 from txraft.interfaces import IPreparedRestore, IRestoring, IStateMachine, ITimedStateMachine
 from txraft.node import RaftNode
-from txraft.testing.checks.history import Call, HistoryRecorder, Operation
+from txraft.testing.checks.history import HistoryRecorder, OpenOperation, Operation
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.linearizability import Linearizable, NotLinearizable, Undecided, check
 from txraft.testing.checks.models import Register
@@ -207,8 +207,8 @@ class RegisterClients:
         command, value, call = self.write(key, kind)
         return self._follow(node.propose(command, forward=may_forward(kind, name)), call, key, value)
 
-    def write(self, key: bytes, kind: str) -> tuple[bytes, bytes, Call]:
-        """Start a `write` or `cas`. Return the command, the value that it writes, and its `Call` in the history."""
+    def write(self, key: bytes, kind: str) -> tuple[bytes, bytes, OpenOperation]:
+        """Start a `write` or `cas`. Return the command, the value that it writes, and its operation in the history."""
         self._last_value += 1
         value = b"%d" % self._last_value
         if kind == "write":
@@ -233,7 +233,9 @@ class RegisterClients:
         self.answered_from = max(self.answered_from, count)
         self.outcomes.answered()
 
-    def _follow(self, outcome: Deferred[Any], call: Call, key: bytes, value: bytes | None = None) -> Deferred[Any]:
+    def _follow(
+        self, outcome: Deferred[Any], call: OpenOperation, key: bytes, value: bytes | None = None
+    ) -> Deferred[Any]:
         seen_before = self.answered_from
 
         def answered(answer: tuple[Any, int]) -> bool:

@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 
 from txraft.errors import AnswerNotKept, OutcomeUnknown, SessionExpired
 from txraft.node import RaftNode
-from txraft.testing.checks.history import Call
+from txraft.testing.checks.history import OpenOperation
 from txraft.testing.checks.invariants import require
 from txraft.testing.faults.profiles import SESSION_LIMITS
 from txraft.testing.workloads.registers import RegisterClients
@@ -37,7 +37,7 @@ class _Command:
     sequence: int
     command: bytes
     value: bytes
-    call: Call
+    call: OpenOperation
     seen_before: int
     attempts: int = 0
     is_unknown: bool = False

@@ -13,7 +13,7 @@ from txraft.source_check.interpreter import Interpreter, Run
 from txraft.source_check.ledger import Finding, Ledger
 from txraft.source_check.names import callee_of, member_of
 from txraft.source_check.source import Project
-from txraft.source_check.values import Call, Callee, Cause, Origin, State, Value, hints_of
+from txraft.source_check.values import Arguments, Callee, Cause, Origin, State, Value, hints_of
 from txraft.typed.lint.declarations import declaration_findings
 from txraft.typed.model.machine import has_store
 from txraft.typed.model.parts import Part, hooks_in, layout_of
@@ -61,7 +61,7 @@ def findings_in_class(machine: Any) -> list[Finding]:
         if migration.new is machine and (callee := callee_of(run.project, migration.method)):
             attributes = layout_of(migration.old).parts[""].attributes
             old = Value(fields={name: Value(kind=kind, place=State(None, name)) for name, kind in attributes.items()})
-            run.enter(Mode.COMMAND, callee, Call(None, [_self(root), old], {}), migration.name)
+            run.enter(Mode.COMMAND, callee, Arguments(None, [_self(root), old], {}), migration.name)
     return run.ledger.findings()
 
 
@@ -94,7 +94,7 @@ def _enter(run: Run, machine: type, name: str, mode: Mode, why: str) -> None:
     # A call may omit an argument, so its default can matter.
     omitted = {each.name for each in parameters if each.default is not each.empty}
     for given in [arguments, *([{it: arguments[it] for it in arguments.keys() - omitted}] if omitted else [])]:
-        _, effects = run.enter(mode, callee, Call(None, [_self(machine)], given), title, why)
+        _, effects = run.enter(mode, callee, Arguments(None, [_self(machine)], given), title, why)
         for accident in effects.accidents:
             run.ledger.add(accident)
 
@@ -106,7 +106,7 @@ def _argument(run: Run, callee: Callee, annotation: Any, parameter: inspect.Para
         return value
     fields = {each.name: Value(truth=True) for each in fields_of(value.type) if each.is_passed}
     record = lookups.construct(
-        Interpreter(run, callee.function.module, parameter.name), value.type, Call(None, [], fields)
+        Interpreter(run, callee.function.module, parameter.name), value.type, Arguments(None, [], fields)
     )
     # The other fields have their annotated types.
     return value._replace(fields={name: it for name, it in (record.fields or {}).items() if it.all_labels()})
@@ -118,6 +118,6 @@ def differing_default(kind: type, name: str) -> str:
     if (module := run.project.module(kind.__module__)) is None:
         return ""
     others = {each.name: Value() for each in fields_of(kind) if each.is_passed and each.name != name}
-    record = lookups.construct(Interpreter(run, module, kind.__name__), kind, Call(None, [], others))
+    record = lookups.construct(Interpreter(run, module, kind.__name__), kind, Arguments(None, [], others))
     found = [each for each in (record.fields or {}).get(name, Value()).all_labels() if type(each) is Origin]
     return min((each.name for each in found if each.cause is not Cause.EACH), default="")
