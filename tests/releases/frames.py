@@ -266,7 +266,7 @@ MESSAGES = {
 HELLOS = {
     "Hello": codec.Hello(
         *(1, "name.0.0a1b2c3d", "s1", "s2", 2**64 - 1, "h:8877", "h:29998"),
-        machine="shop/2,db=1,txraft-parts=12",
+        machine="shop/2,db=1,txraft-parts=13",
         confirms=True,
         takes_requests=True,
         knows_users=True,
@@ -275,14 +275,14 @@ HELLOS = {
         start_index=33,
         heartbeat_ms=80,
         election_ms=150,
-        level=10,
-        version="0.14.0",
+        level=11,
+        version="0.15.0",
         wish="ab",
         receiver_incarnation=8,
         address="h:29922",
     ),
-    "refusing Hello": codec.Hello(1, "", "s1", "s2", 0, refusal="no", role=1, is_outdated=True),
-    "joining Hello": codec.Hello(1, "", "s1", "s2", 0, role=codec.ConnectionRole.JOIN, level=10, join=b"{}"),
+    "refusing Hello": codec.Hello(1, "", "s1", "s2", 0, refusal="no", role=1, is_outdated=True, level=11),
+    "joining Hello": codec.Hello(1, "", "s1", "s2", 0, role=codec.ConnectionRole.JOIN, level=11, join=b"{}"),
 }
 _CHAIN = encode_marks([Mark(30, 4, 54), Mark(40, 4, 55)])
 _META = SnapshotMeta("name.0.0a1b2c3d", 40, 4, 41, _MEMBERS, 3, "kv/2", 42, chain=_CHAIN)
@@ -301,7 +301,7 @@ SERVER_REPORT = reports.ServerReport(
     uptime_s=1.5,
     clients=63,
     findings=(Reason("disk_full", "It says: ann.", "s2", True, private="ann"),),
-    down={"s3": reports.Absence("connection refused", 2.5, "bob", private="bob")},
+    down={"s3": reports.Absence("connection refused", 2.5, "bob", private="bob", needs_upgrade=True)},
     lags={"s2": 64},
     writes_per_s=3.5,
     latency_s=0.25,

@@ -126,7 +126,6 @@ def test_the_report_of_a_server_is_read_and_keeps_each_field():
     frozen = PEER_FRAMES["ServerReport"]
     assert reports.decode(frozen) == frames.SERVER_REPORT
     today = json.loads(reports.encode(frames.SERVER_REPORT))
-    del today["down"]["s3"]["needs_upgrade"]
     assert today == json.loads(frozen)
     assert today["marks_private"] is True
 

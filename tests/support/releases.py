@@ -29,6 +29,7 @@ RELEASES = {
     "0.12": "ce259378",
     "0.13": "0e0c6c68",
     "0.14": "1bf72e5a",
+    "0.15": "783f23c9",
 }
 *_, REFUSED, PREVIOUS = RELEASES
 """Only the `PREVIOUS` release may run beside this checkout. `REFUSED` is the newest one that may not."""

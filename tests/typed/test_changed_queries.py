@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, query
-from txraft.core.levels import CURRENT, OLDEST_PEER
+from txraft.core.levels import CURRENT, OLDEST_PEER, Level
 from txraft.errors import UpgradePending, WrongVersion
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.json.description import describe_machine
@@ -135,7 +135,7 @@ def test_the_change_needs_a_higher_version(new):
 
 
 def test_the_change_is_refused_until_all_members_have_the_release_but_a_backup_is_restored():
-    log = standby(CHANGED["removed"], level=OLDEST_PEER)
+    log = standby(CHANGED["removed"], level=Level.V0_14)
     with pytest.raises(WrongVersion, match=r"a query \(report\) needs txraft 0\.15 on all members"):
         log.replica.require_sound_edit(is_active=False, is_restore=False)
     log.replica.require_sound_edit(is_active=False, is_restore=True)
