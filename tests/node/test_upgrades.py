@@ -8,8 +8,7 @@ import pytest
 from tests.support.nodes import Outcome
 from txraft import Machine
 from txraft.core.change import Change
-from txraft.core.levels import CURRENT, OLDEST_PEER
-from txraft.errors import UpgradePending
+from txraft.core.levels import CURRENT, OLDEST_PEER, Feature
 from txraft.formats.codec import decode_hello, encode_hello
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
@@ -118,7 +117,7 @@ def previous(monkeypatch):
 
 
 @pytest.mark.parametrize("timeout", [None, 2])
-def test_a_plugins_key_waits_until_each_member_has_this_release(previous, timeout):
+def test_a_plugins_key_works_beside_the_previous_release(previous, timeout):
     def propose(name):
         outcome = Outcome(cluster.node(name).propose(b"x", key="one", timeout=timeout))
         assert cluster.run_until(lambda: bool(outcome.fired))
@@ -128,22 +127,15 @@ def test_a_plugins_key_waits_until_each_member_has_this_release(previous, timeou
     cluster = Cluster()
     cluster.start()
     cluster.elect()
-    for error in map(propose, ("s1", "s2")):
-        assert (type(error), "on s3;" in str(error)) == (UpgradePending, True)
-    assert not any(node.raft.log.has_commands() for node in cluster.running())
-    cluster.crash("s3")
-    previous.clear()
-    cluster.start("s3")
-    first = propose("s3")
-    assert not isinstance(first, Exception)
-    # The first key has settled the question, also for a server that hasn't met a member since its start.
+    # After its restart, s1 doesn't know the release of s3.
     cluster.crash("s3"), cluster.crash("s1")
     cluster.start("s1")
-    assert propose("s1") == first
-    previous.add("s3")
+    cluster.elect()
+    first = propose("s1")
+    assert not isinstance(first, Exception)
     cluster.start("s3")
     cluster.run(2)
-    assert cluster.node("s3").raft.leader_id is None
+    assert propose("s2") == propose("s3") == first
 
 
 def test_only_the_leader_knows_when_the_last_member_has_this_release(previous):
@@ -185,7 +177,11 @@ class Mailer(Machine):
 @pytest.mark.parametrize(
     ("older", "absent", "revision"), [([], [], 13), (["s3"], [], 12), ([], ["s3"], 13), (["s3"], ["s3"], 13)]
 )
-def test_a_new_cluster_begins_with_a_revision_that_its_connected_members_have(previous, older, absent, revision):
+def test_a_new_cluster_begins_with_a_revision_that_its_connected_members_have(
+    previous, monkeypatch, older, absent, revision
+):
+    # Pretend that this release has added the newest revision.
+    monkeypatch.setattr(Feature, "PARTS_REVISION_13", CURRENT)
     previous.update(older)
     cluster = Cluster(machine=lambda: TypedStateMachine(Mailer))
     cluster.start()

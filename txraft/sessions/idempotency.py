@@ -188,11 +188,6 @@ class KeyTable:
     def __len__(self) -> int:
         return sum(len(account.records) for account in self._accounts.values())
 
-    @property
-    def has_plugin_keys(self) -> bool:
-        """Whether a plugin has ever used a key, which shows that all members support that."""
-        return self.mark == _MARKS[-1]
-
     def size_of(self, user: str) -> int:
         """Return about how many bytes a user's keys and answers take. This may differ between servers."""
         account = self._accounts.get(user or DEFAULT)

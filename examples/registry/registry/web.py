@@ -20,7 +20,6 @@ from txraft.errors import (
     OutcomeUnknown,
     Overloaded,
     Stopped,
-    UpgradePending,
 )
 from txraft.node import RaftNode
 
@@ -77,7 +76,7 @@ def respond(request: Request, answer: Awaitable[Reply]) -> int:
             status, body = 410, {"error": str(error)}
         except KeyReused as error:
             status, body = 422, {"error": str(error)}
-        except (NotLeader, Overloaded, Stopped, UpgradePending) as error:
+        except (NotLeader, Overloaded, Stopped) as error:
             status, body = 503, {"error": str(error)}
         except OutcomeUnknown as error:
             # The client repeats its claim with the same key.
