@@ -267,9 +267,6 @@ HELLOS = {
     "Hello": codec.Hello(
         *(1, "name.0.0a1b2c3d", "s1", "s2", 2**64 - 1, "h:8877", "h:29998"),
         machine="shop/2,db=1,txraft-parts=13",
-        confirms=True,
-        takes_requests=True,
-        knows_users=True,
         start=31,
         start_term=32,
         start_index=33,
@@ -334,9 +331,7 @@ STATUSES = {
     ),
 }
 JOINING = {
-    "join request": join_rules.Request(
-        2**64 - 1, "name", "kv/4", join_rules.cluster_digest("name.0.0a"), 101, 102, knows_moves=True
-    ),
+    "join request": join_rules.Request(2**64 - 1, "name", "kv/4", join_rules.cluster_digest("name.0.0a"), 101, 102),
     "join answer": join_rules.Answer("0a1b", ("s1", "h:29922"), "why", 103, True),
     "join probe": join_rules.Probe(),
 }

@@ -65,11 +65,19 @@ def plain(message):
     return runs, {name: getattr(message, name) for name in message.__slots__ if name != "entries"}
 
 
+def without_unread_fields(hello):
+    """Remove the fields 12, 17 and 24, which release 0.15 sends as true, but doesn't read."""
+    for field in (b"\x60\x01", b"\x88\x01\x01", b"\xc0\x01\x01"):
+        before, after = bytes(hello).split(field)
+        hello = before + after
+    return hello
+
+
 @pytest.mark.parametrize(("name", "value", "decode", "encode"), BETWEEN_SERVERS)
 def test_a_frame_between_servers_is_read_and_written_as_before(name, value, decode, encode):
     [payload] = Splitter(4096).feed(PEER_FRAMES[name])
     assert plain(decode(payload)) == plain(value)
-    assert frame(encode(value)) == PEER_FRAMES[name]
+    assert frame(encode(value)) == (frame(without_unread_fields(payload)) if name == "Hello" else PEER_FRAMES[name])
 
 
 @pytest.mark.parametrize("release", FRAMES)
@@ -126,8 +134,7 @@ def test_the_report_of_a_server_is_read_and_keeps_each_field():
     frozen = PEER_FRAMES["ServerReport"]
     assert reports.decode(frozen) == frames.SERVER_REPORT
     today = json.loads(reports.encode(frames.SERVER_REPORT))
-    assert today == json.loads(frozen)
-    assert today["marks_private"] is True
+    assert today | {"marks_private": True} == json.loads(frozen), "release 0.15 sends that field, but doesn't read it"
 
 
 @pytest.mark.parametrize("name", frames.STATUSES)
@@ -136,7 +143,7 @@ def test_what_a_server_says_about_its_code_is_read_and_written_as_before(name):
     assert (prefix, peer_status.decode_status(payload)) == (ReportKind.DEPLOYMENT.prefix, frames.STATUSES[name])
     today = msgspec.msgpack.decode(peer_status.encode_status(frames.STATUSES[name]))
     assert today == msgspec.msgpack.decode(payload)
-    assert {"is_on_probation", "overridden_index"} <= today.keys(), "without these, 0.14 infers an older peer"
+    assert {"is_on_probation", "overridden_index"} <= today.keys(), "release 0.15 can't decode a status without these"
 
 
 def test_result_checksums_are_read_and_written_as_before():
@@ -172,7 +179,8 @@ def test_an_operators_request_is_signed_as_before_and_its_answers_are_read():
 @pytest.mark.parametrize("name", frames.JOINING)
 def test_what_servers_say_about_joining_is_read_and_written_as_before(name):
     assert msgspec.json.decode(PEER_FRAMES[name], type=type(frames.JOINING[name])) == frames.JOINING[name]
-    assert msgspec.json.encode(frames.JOINING[name]) == PEER_FRAMES[name]
+    # Release 0.15 sends this field, but doesn't read it.
+    assert msgspec.json.encode(frames.JOINING[name]) == PEER_FRAMES[name].replace(b',"knows_moves":true', b"")
 
 
 def test_the_stored_progress_of_a_join_is_read():

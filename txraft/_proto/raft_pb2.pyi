@@ -74,7 +74,7 @@ class EntryRun(_message.Message):
     def __init__(self, first_index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[_Union[EntryKind, str]] = ..., time_ms: _Optional[int] = ..., data: _Optional[_Iterable[bytes]] = ..., elapsed_ms: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "confirms", "machine", "takes_requests", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "knows_users", "level", "version", "wish", "receiver_incarnation", "join", "address")
+    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "machine", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "level", "version", "wish", "receiver_incarnation", "join", "address")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -84,16 +84,13 @@ class Hello(_message.Message):
     ADMIN_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
-    CONFIRMS_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
-    TAKES_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_MS_FIELD_NUMBER: _ClassVar[int]
     ELECTION_MS_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     START_TERM_FIELD_NUMBER: _ClassVar[int]
     START_INDEX_FIELD_NUMBER: _ClassVar[int]
     IS_OUTDATED_FIELD_NUMBER: _ClassVar[int]
-    KNOWS_USERS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     WISH_FIELD_NUMBER: _ClassVar[int]
@@ -109,23 +106,20 @@ class Hello(_message.Message):
     admin_address: str
     refusal: str
     role: ConnectionRole
-    confirms: bool
     machine: str
-    takes_requests: bool
     heartbeat_ms: int
     election_ms: int
     start: int
     start_term: int
     start_index: int
     is_outdated: bool
-    knows_users: bool
     level: int
     version: str
     wish: str
     receiver_incarnation: int
     join: bytes
     address: str
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., confirms: bool = ..., machine: _Optional[str] = ..., takes_requests: bool = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., knows_users: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ..., join: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., machine: _Optional[str] = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ..., join: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("group", "pre_vote", "pre_vote_response", "request_vote", "request_vote_response", "append_entries", "append_entries_response", "timeout_now", "propose", "proposed", "read_index", "read_index_response", "report")

@@ -178,7 +178,7 @@ class Welcome(_Message, tag=0):
     :ivar joins: the server understands `Requests`.
     :ivar no_commands: why the client's user may not send commands, or empty. `no_queries` is the same for queries.
     :ivar cluster_id: empty if the server doesn't belong to a cluster yet; None before release 0.3.
-    :ivar answers_stale: always true. Clients of release 0.14 still read it.
+    :ivar answers_stale: always true. Clients before release 0.15 read it.
     :ivar is_cut_off: another server may answer sooner. Either this server is a follower whose state machine or disk is
         lagging, or it has had no leader for longer than an election takes. In the latter case, it sends an unsolicited
         `Welcome` to waiting clients.
