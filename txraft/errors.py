@@ -281,7 +281,7 @@ class CommandFailed(TxraftError):
 
 class UpgradePending(Refusal):
     """
-    The cluster doesn't support this command or query of a `txraft.Machine`, or a plugin's key. Nothing was done.
+    The cluster doesn't support this command or query of a `txraft.Machine`. Nothing was done.
 
     Usually, some servers haven't been upgraded to the caller's version of the class yet, and the message names them.
     Repeat the call once they are all upgraded. If the caller's version isn't newer than the servers', then the caller's
@@ -333,7 +333,7 @@ class ConstraintError(DatabaseError):
         table), `"trigger"` (for its RAISE) or `"other"`.
     """
 
-    # There is no default, because a command that runs beside release 0.14 must not find the attribute.
+    # There is no default, because a command must not find the attribute before revision 13 of `Database`.
     kind: Literal["unique", "check", "not_null", "foreign_key", "type", "trigger", "other"] | None
 
 

@@ -72,11 +72,6 @@ def test_the_wait_for_a_server_that_stays_down_ends_as_unknown(health):
     assert (status, out, err.lower().count("cannot connect to a:29998")) == (3, "", 2)
 
 
-def test_the_wait_admits_that_an_older_server_reports_no_migration(health):
-    status, _, err = health(verdict("healthy"), wait=WAIT)
-    assert status == 0 and "too old to report a migration" in err
-
-
 def test_a_server_that_is_silent_may_be_in_a_long_command(health):
     status, said = health(silent)
     assert status == 3 and said.startswith("Unknown: no answer from a:29998: timeout\n") and "long command" in said

@@ -174,17 +174,6 @@ def test_a_choice_is_found_among_the_exceptions_of_a_task_group(cluster, shop, e
 # -- upgrades
 
 
-@pytest.mark.parametrize("choice", [RetryIn(DAY), GiveUp("declined")], ids=repr)
-def test_a_choice_is_an_ordinary_failure_until_all_members_support_it(cluster, shop, choice, caplog):
-    replica = cluster._replica
-    replica.typed = TypedStateMachine(Shop)
-    replica._apply(replica.typed.versions_entry(Level.V0_14))
-    shop.charges.put("a")
-    work(shop.charges, lambda _: choice)
-    assert listed(shop.charges) == [("waiting", 1, seconds(1))]
-    assert "need txraft 0.15 on all servers" in caplog.text
-
-
 @pytest.mark.gate
 def test_choices_begin_with_the_level_and_need_no_version():
     log = Log.of_level(Level.V0_14, Shop)

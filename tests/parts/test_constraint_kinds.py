@@ -87,5 +87,5 @@ def test_a_command_sees_the_kind_only_with_a_new_version():
     assert log.replayed(Second).outcomes() == log.replica.outcomes()
 
 
-def test_an_error_from_a_server_of_0_14_has_no_kind():
+def test_an_error_that_a_server_of_0_14_has_stored_has_no_kind():
     assert kind_of(lambda sql: decode_outcome(Site.run, encode_error(ConstraintError("failed"))), TAKEN) is None

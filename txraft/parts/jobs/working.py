@@ -633,7 +633,7 @@ class _Loop(Generic[T]):
             while True:
                 try:
                     if while_open is None or self._worker._is_stopped or self._is_closed:
-                        return await self._report(self.remote, command, *arguments)
+                        return await self.remote.call(command, *arguments)
                     return await while_open()
                 except TRANSIENT_ERRORS as error:
                     if self._worker._is_stopped:
@@ -646,17 +646,6 @@ class _Loop(Generic[T]):
             # For example Ctrl-C, or a closed client. Still try to report the attempt, or the job would run again.
             await self._say_goodbye((command, *arguments))
             raise
-
-    async def _report(self, remote: Remote, command: Callable[..., Any], *arguments: Any) -> Any:
-        """Send a command that ends a lease. If the cluster refuses a job's choice, report an ordinary failure."""
-        try:
-            return await remote.call(command, *arguments)
-        except UpgradePending:
-            if command != self._jobs._txraft_fail:
-                raise
-        job_id, token, reason, _ = arguments
-        log.warning("job %d counts as an ordinary failure: RetryIn and GiveUp need txraft 0.15 on all servers", job_id)
-        return await remote.call(self._jobs.fail, job_id, token, reason)
 
     async def _say_goodbye(self, *calls: CommandCall) -> None:
         """Try briefly to send commands that end leases. Any that fail are retried when the loop ends."""
@@ -722,7 +711,7 @@ class _Loop(Generic[T]):
         with contextlib.suppress(Refusal):
             while self._goodbyes and not self._is_inherited:
                 goodbye = self._goodbyes[0]
-                await self._report(remote._for_goodbye(GOODBYE_S), *goodbye)
+                await remote._for_goodbye(GOODBYE_S).call(*goodbye)
                 self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
 
     async def _leave_before_stop(self) -> None:

@@ -437,7 +437,7 @@ def _decode_error(method: Method, data: bytes) -> Exception:
     attributes.pop(AS_JSON, None)
     kind = _find(method, name.split("."))
     if kind is ConstraintError:
-        attributes.setdefault("kind", None)  # Release 0.14 doesn't send it.
+        attributes.setdefault("kind", None)  # An outcome that release 0.14 has stored doesn't have it.
     if isinstance(kind, type) and issubclass(kind, Exception) and not _means_cancelled(kind):
         # The class may refuse these arguments.
         error = result_or(None, lambda: _new_error(kind, arguments, attributes))

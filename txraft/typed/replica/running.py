@@ -332,19 +332,14 @@ class RunningVersion:
         `generator`, see `make`.
         """
         schemas = self._next if with_version or self.active is None else self.schemas
-        if self.running.layout.is_new and schemas is self._next:
-            # No release before 0.3 can serve this class, so the entry needn't wait for the members' feature level.
-            level = max(level, Feature.EXACT_TYPED_STATE)
         if revision is not None:
             schemas = without_new_revision(schemas, self.schemas, revision)
         new, before, entries = parts_in(make(self.running.kind, generator)), self.numbers, {}
         for path, schema in schemas.items():
             added = _added(schema, self.schemas.get(path))
             codec = _attributes_codec(self.running.kind, path, *added)
-            encode = codec.encode_exactly if level >= Feature.EXACT_TYPED_STATE else codec.encode
-            entries[path] = Upgrade(
-                before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
-            )
+            state = codec.encode_exactly({name: getattr(new[path], name) for name in added})
+            entries[path] = Upgrade(before.get(path, 0), schema, state)
         root = entries.pop("")
         schema = with_constants(root.schema, self.schemas.get(""), self.running.lineage, self.running.kind)
         return UPGRADE + upgrades.encode(

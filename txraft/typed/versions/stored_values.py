@@ -44,7 +44,7 @@ class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     Describes the active code: the classes that it may store where no annotation names them, and its settings.
 
-    Release 0.14 knows only the first two fields, and replaces the whole record unless it computes the same for them.
+    A record that release 0.14 has stored has only the first two fields.
 
     :ivar meanings: those of the enums and named tuples, by qualified name.
     :ivar records: the sorted field names of each record class, by qualified name.
