@@ -151,13 +151,11 @@ READ = CLIENT.replace("shop.size().width", "repr(shop.receipt())[-2]")
 
 
 @pytest.mark.parametrize("is_previous", [False, True], ids=["this release", "previous release"])
-def test_a_renamed_field_of_a_result_is_refused_if_both_sides_have_this_release(tmp_path, is_previous):
+def test_a_renamed_field_of_a_result_is_refused_by_the_clients_of_both_releases(tmp_path, is_previous):
     (old := tmp_path / "previous").mkdir()
     check_out(PREVIOUS, old)
     with ExitStack() as stack:
         shops = Shops(tmp_path, stack, 1, old if is_previous else None, RECEIPTS)
         assert shops.run(RECEIPTS, program=READ) == shops.run(RECEIPTS, old, READ) == ["OPEN", "7"]
-        assert shops.run(RECEIPTS.replace("total", "amount"), program=READ) == [
-            "OPEN",
-            "0" if is_previous else "refused",
-        ]
+        renamed = RECEIPTS.replace("total", "amount")
+        assert shops.run(renamed, program=READ) == shops.run(renamed, old, READ) == ["OPEN", "refused"]

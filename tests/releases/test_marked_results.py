@@ -1,4 +1,4 @@
-"""A client of the previous release gets a result that has lost a type, although a client of this release raises."""
+"""A client of release 0.14 gets a result that has lost a type, although the clients of later releases raise."""
 
 import runpy
 import sys
@@ -39,7 +39,7 @@ asyncio.run(main())
 
 
 @pytest.mark.full
-def test_a_client_of_the_previous_release_ignores_the_mark(tmp_path, tmp_path_factory, stack):
+def test_only_a_client_of_release_0_14_ignores_the_mark(tmp_path, tmp_path_factory, stack):
     previous = checked_out(PREVIOUS, tmp_path_factory)
     servers = Servers(tmp_path, stack, previous, "state_machine=shop:Shop", port_key="client_port")
     for server in servers.all:
@@ -50,5 +50,10 @@ def test_a_client_of_the_previous_release_ignores_the_mark(tmp_path, tmp_path_fa
     shop = stack.enter_context(connect(machine, servers.client_addresses, timeout=DEADLINE_S))
     with pytest.raises(TypeError, match=r"Shop\.order has run, but"):
         shop.order()
-    done = run(["env", f"PYTHONPATH={previous}", sys.executable, "-c", CLIENT, servers.client_addresses], directory)
+
+    def run_client(checkout):
+        return run(["env", f"PYTHONPATH={checkout}", sys.executable, "-c", CLIENT, servers.client_addresses], directory)
+
+    assert "TypeError: Shop.order has run, but" in run_client(previous).stderr
+    done = run_client(checked_out("0.14", tmp_path_factory))
     assert done.stdout == "{'1.50'}\n", done.stderr

@@ -1,7 +1,7 @@
 """
-Ordinary operations work while a cluster has the previous release's revisions of txraft's parts.
+Ordinary operations work during a rolling upgrade of a cluster that has the revisions of txraft's parts from 0.14.
 
-Revision 13 begins only with a higher version of the user's class, and only if no member runs the previous release.
+Revision 13 begins only with a higher version of the user's class.
 """
 
 import json
@@ -10,8 +10,9 @@ import runpy
 import pytest
 
 import txraft
+from tests.releases.upgrading import checked_out
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, run, wait_until
-from tests.support.releases import PREVIOUS, check_out
+from tests.support.releases import PREVIOUS
 from tests.support.rollouts import KEPT, SCHEMA, Release, UpgradingCluster, shop
 
 pytestmark = [pytest.mark.process, pytest.mark.full, pytest.mark.cold]
@@ -70,10 +71,16 @@ def release_with(price=3, version=1, schema=SCHEMA, has_subclass=False, has_migr
 
 
 class MixedCluster(UpgradingCluster):
-    def __init__(self, directory, stack, release):
-        (checkout := directory / "earlier").mkdir()
-        check_out(PREVIOUS, checkout)
-        super().__init__(directory, stack, release, 3, SETTINGS, checkout)
+    """Three servers of the previous release, with the data of release 0.14."""
+
+    def __init__(self, directory, tmp_path_factory, stack, release):
+        super().__init__(directory, stack, release, 3, SETTINGS, checked_out("0.14", tmp_path_factory))
+        stack.callback(lambda: print(self.logs()))
+        self.order()
+        for host in self.hosts:
+            host.checkout = checked_out(PREVIOUS, tmp_path_factory)
+        self.full_restart(release)
+        self.order()
 
     def active_revision(self):
         versions = json.loads(self.hosts[0].get("/v1/status")[1])["machine"]["version"]
@@ -81,12 +88,8 @@ class MixedCluster(UpgradingCluster):
 
 
 @pytest.fixture
-def cluster(tmp_path, stack):
-    """Three servers of the previous release."""
-    cluster = MixedCluster(tmp_path, stack, release_with())
-    stack.callback(lambda: print(cluster.logs()))
-    cluster.order()
-    return cluster
+def cluster(tmp_path, tmp_path_factory, stack):
+    return MixedCluster(tmp_path, tmp_path_factory, stack, release_with())
 
 
 def begin_upgrade(cluster):
@@ -162,28 +165,23 @@ def test_digests_backups_and_replays_cover_a_subclass_that_was_added_without_a_n
     assert cluster.logged_alarms() == []
 
 
-def test_a_new_version_and_a_migration_become_active_without_the_revision(cluster):
-    begin_upgrade(cluster)
-    cluster.rolling_restart(release_with(price=4, version=2, schema=WITH_COLUMN))
-    assert cluster.order() == {"4"}
-    migrate(cluster, price=5)
-    wait_until(lambda: cluster.order(1) == {"5"}, "the migration")
-    assert "migrated" in raftctl(cluster.hosts[0], "sql", "SELECT note FROM orders WHERE id = 1")
-    finish_upgrade(cluster)
-    assert cluster.logged_alarms() == []
-
-
+@pytest.mark.parametrize("is_mixed", [True, False], ids=["mixed", "upgraded"])
 @pytest.mark.parametrize("has_migration", [False, True], ids=["version", "migration"])
-def test_the_refusals_begin_with_the_first_version_after_the_upgrade(cluster, has_migration):
+def test_the_refusals_begin_with_the_next_version(tmp_path, tmp_path_factory, stack, has_migration, is_mixed):
+    second = release_with(price=4, version=2, schema=WITH_COLUMN)
+    cluster = MixedCluster(tmp_path, tmp_path_factory, stack, second)
     begin_upgrade(cluster)
-    cluster.rolling_restart(second := release_with(price=4, version=2, schema=WITH_COLUMN))
-    finish_upgrade(cluster)
-    cluster.crash(second)
+    if not is_mixed:
+        finish_upgrade(cluster)
+        cluster.crash(second)
     assert cluster.order() == {"4"}
     if has_migration:
         migrate(cluster, price=5)
     else:
         cluster.rolling_restart(release_with(price=5, version=3, schema=WITH_COLUMN))
     wait_until(lambda: cluster.order(1) == {"115"}, "the refusals")
+    notes = raftctl(cluster.hosts[0], "sql", "SELECT note FROM orders WHERE id = 1")
+    assert ("migrated" in notes) == has_migration
     cluster.crash(cluster.hosts[0].release)
     assert (cluster.outcome(), cluster.active_revision(), cluster.logged_alarms()) == (KEPT, 13, [])
+    assert (cluster.hosts[-1].checkout is not None) == is_mixed

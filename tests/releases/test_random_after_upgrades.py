@@ -6,14 +6,15 @@ from random import Random
 import pytest
 
 from tests.support.processes import DEADLINE_S, wait_until
-from tests.support.releases import check_out
+from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import KEPT, Cluster, Host, Release, UpgradingCluster, shop
+from txraft.core.levels import CURRENT
 
 pytestmark = [pytest.mark.full, pytest.mark.cold]
 
 RELEASE = Release({"app/shop.py": shop("price = self.random.getrandbits(64)")})
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
-SEEDED = "commands follow the rules of txraft 0.15"
+SEEDED = f"commands follow the rules of txraft {CURRENT.release}"
 
 
 def checkout_in(directory, release="0.13"):
@@ -46,9 +47,9 @@ def test_the_secret_starts_with_the_upgrade_and_survives_a_crash(tmp_path, stack
 
 
 @pytest.mark.parametrize("end", [Host.kill, Host.stop])
-@pytest.mark.parametrize("release", ["0.13", "0.14"])
+@pytest.mark.parametrize("release", ["0.13", "0.14", PREVIOUS])
 def test_an_earlier_release_refuses_a_log_or_a_snapshot_with_a_secret_and_a_level(tmp_path, stack, end, release):
-    """It would replay the commands with different random values."""
+    """It could replay the commands by different rules, such as with different random values."""
     cluster = Cluster(tmp_path, stack, RELEASE, 1)
     [host] = cluster.hosts
     cluster.order()
@@ -61,13 +62,12 @@ def test_an_earlier_release_refuses_a_log_or_a_snapshot_with_a_secret_and_a_leve
     assert cluster.outcome() == KEPT
 
 
-def test_a_copy_gets_a_secret_seed_only_after_the_last_member_has_left_release_0_14(tmp_path, stack):
+def test_a_copy_gets_a_secret_seed_with_the_upgrade_from_release_0_14(tmp_path, stack):
     release = Release({"app/shop.py": shop("price = copy.copy(self).random.getrandbits(64)", "import copy")})
     cluster = UpgradingCluster(tmp_path, stack, release, 3, SETTINGS, checkout_in(tmp_path, "0.14"))
     stack.callback(lambda: print(cluster.logs()))
-    for host in cluster.hosts:
-        assert can_be_guessed(cluster)
-        cluster.upgrade(host)
+    assert can_be_guessed(cluster)
+    cluster.upgrade_all(Cluster.full_restart)
     wait_until(lambda: all(SEEDED in host.output for host in cluster.hosts), "all servers have the level")
     assert not can_be_guessed(cluster)
     cluster.crash(release)

@@ -14,6 +14,7 @@ import pytest
 from tests.support.processes import ROOT, run, started, wait_until
 from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import KEPT, Cluster, Release, UpgradingCluster, shop
+from txraft.core.levels import CURRENT
 from txraft.typed.calls.prefixes import SWITCH
 from txraft.typed.versions.migration_entries import _entries
 from txraft.typed.versions.schemas import upgrades as upgrades_codec
@@ -67,7 +68,10 @@ print(pickle.dumps(entries).hex())
 """
 
 
-@pytest.mark.parametrize(("earlier", "level"), [("0.13", "V0_11"), (PREVIOUS, "V0_11"), (PREVIOUS, "V0_14")])
+@pytest.mark.parametrize(
+    ("earlier", "level"),
+    [("0.13", "V0_11"), ("0.14", "V0_14"), (PREVIOUS, "V0_11"), (PREVIOUS, "V0_14"), (PREVIOUS, "V0_15")],
+)
 def test_versions_and_migrations_have_the_schemas_and_the_offer_of_the_earlier_release(
     tmp_path, tmp_path_factory, earlier, level
 ):
@@ -173,14 +177,13 @@ def test_workers_give_up_and_wait_for_a_new_queue_through_the_upgrade_from_the_p
     with cluster.worker("ahead", ROOT, second, WORKER.replace("mails", "letters")) as of_letters:
         with cluster.worker("giving up", ROOT, first, giving_up) as output:
             cluster.expect(output, "early")
-            wait_until(lambda: output().count("to='early ") == 2, "the job is retried")
-            assert "counts as an ordinary failure" in output()
+            wait_until(lambda: failed() == 1, "a job has given up before the upgrade")
             for host in cluster.hosts:
                 cluster.upgrade(host)
-            wait_until(lambda: "rules of txraft 0.15" in cluster.logs(), "the level is active")
+            wait_until(lambda: f"rules of txraft {CURRENT.release}" in cluster.logs(), "the level is active")
             cluster.expect(output, "late")
-            wait_until(failed, "a job has given up")
-            assert output().count("to='late ") == 1
+            wait_until(lambda: failed() == 2, "a job has given up after the upgrade")
+            assert output().count("to='early ") == output().count("to='late ") == 1
         with cluster.worker("previous", previous, first) as output:
             cluster.expect(output, "for the previous release")
         cluster.rolling_restart(second)

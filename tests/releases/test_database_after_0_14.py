@@ -96,12 +96,16 @@ def test_callers_get_the_kind_immediately_and_commands_with_a_migration(tmp_path
         def assert_equal():
             wait_until(lambda: "equal at entry" in first.raftctl("check").stdout, "the replicas are equal")
 
-        first, *others = servers
+        first = servers[0]
         assert kind_at(first) == "None"
-        restart(first, OLD)
+        assert post(first, "add", "0", name="ann") == (409, {})
+        for server in servers:
+            stop(server)
+        for server in servers:
+            server.start(OLD)
         assert post(first, "probe", "1") == (200, ["{}", "{}"])
-        assert [post(first, "add", "2", name="ann") for _ in range(2)] == [(409, {"kind": "unique"})] * 2
-        assert post(others[0], "add", "2", name="ann") == (409, {})
+        assert [post(each, "add", "2", name="ann") for each in servers] == [(409, {"kind": "unique"})] * 3
+        assert post(first, "add", "0", name="ann") == (409, {}), "release 0.14 has stored this answer"
         assert_equal()
 
         for server in servers:

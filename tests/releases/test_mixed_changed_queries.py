@@ -1,14 +1,14 @@
-"""A cluster from release 0.14 changes a query once all members are upgraded, while each kind of client watches it."""
+"""A cluster changes a query beside the previous release, while each kind of client watches that query."""
 
 import sys
 
 import httpx
 import pytest
 
+from tests.releases.upgrading import checked_out
 from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, free_ports, run, started, wait_until
-from tests.support.releases import check_out
+from tests.support.releases import PREVIOUS
 from tests.support.rollouts import KEPT, Release, UpgradingCluster, shop
-from tests.support.stored_statuses import require_refusal
 
 pytestmark = pytest.mark.cold
 
@@ -51,9 +51,8 @@ REFUSAL = "UpgradePending: the cluster uses version 2 of Shop, which doesn't hav
 
 
 @pytest.mark.full
-def test_a_query_changes_only_after_the_upgrade_and_each_old_watch_ends(tmp_path, stack):
-    (earlier := tmp_path / "earlier").mkdir()
-    cluster = UpgradingCluster(tmp_path, stack, OLD, 3, SETTINGS, check_out("0.14", earlier))
+def test_a_query_changes_during_the_upgrade_and_each_old_watch_ends(tmp_path, tmp_path_factory, stack):
+    cluster = UpgradingCluster(tmp_path, stack, OLD, 3, SETTINGS, checked_out(PREVIOUS, tmp_path_factory))
     stack.callback(lambda: print(cluster.logs()))
     first, second, last = cluster.hosts
     [api_port] = free_ports(1)
@@ -62,12 +61,6 @@ def test_a_query_changes_only_after_the_upgrade_and_each_old_watch_ends(tmp_path
     cluster.order()
     cluster.upgrade(first)
     cluster.upgrade(second)
-    first.stop()
-    require_refusal(first, NEW, "removing or changing a query (report, span) needs txraft 0.15 on all members")
-    first.start(OLD)
-    wait_until(first.serves, "the server is back")
-    cluster.upgrade(last)
-    wait_until(lambda: all("rules of txraft 0.15" in each.output for each in cluster.hosts), "the level is raised")
 
     watchers = {}
 
@@ -88,7 +81,9 @@ def test_a_query_changes_only_after_the_upgrade_and_each_old_watch_ends(tmp_path
     servers = ",".join(f"127.0.0.1:{each.client_port}" for each in cluster.hosts)
     for name, line in WATCHERS.items():
         watch(name, [sys.executable, "-c", START + line, servers])
-    watch("of 0.14", ["env", f"PYTHONPATH={earlier}", sys.executable, "-c", START + WATCHERS["blocking"], servers])
+    for release in ("0.14", PREVIOUS):
+        python = ["env", f"PYTHONPATH={checked_out(release, tmp_path_factory)}", sys.executable]
+        watch(f"of {release}", [*python, "-c", START + WATCHERS["blocking"], servers])
     admin = ["--server", f"127.0.0.1:{last.http_port},127.0.0.1:{first.http_port}"]
     watch("raftctl", [*RAFTCTL, "call", "span", "1", "2", "--watch", *admin])
     watch("raftctl report", [*RAFTCTL, "call", "report", "--watch", *admin])

@@ -1,9 +1,9 @@
-"""Servers of release 0.14 tolerate the record of literals and namesakes, whichever release leads."""
+"""The previous release shares the record of literals and namesakes, whichever release leads."""
 
 import pytest
 
 from tests.support.processes import wait_until
-from tests.support.releases import check_out
+from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import KEPT, Release, UpgradingCluster, shop
 from tests.support.stored_statuses import require_refusal
 
@@ -23,7 +23,7 @@ def release(fee=5, members="OPEN PAID"):
 @pytest.mark.full
 def test_a_mixed_cluster_keeps_the_record_and_can_go_back(tmp_path, stack):
     (old := tmp_path / "earlier").mkdir()
-    cluster = UpgradingCluster(tmp_path, stack, release(), 3, SETTINGS, check_out("0.14", old))
+    cluster = UpgradingCluster(tmp_path, stack, release(), 3, SETTINGS, check_out(PREVIOUS, old))
     stack.callback(lambda: print(cluster.logs()))
     first, second, _ = cluster.hosts
     cluster.order()
@@ -36,11 +36,8 @@ def test_a_mixed_cluster_keeps_the_record_and_can_go_back(tmp_path, stack):
     require_refusal(first, release(fee=7), "the new initial value of `Shop.fee = 7` would have no effect")
     require_refusal(first, release(members="DRAFT OPEN PAID"), "`bills:Status.PAID` now belongs to `bills:Status.OPEN`")
 
-    # Release 0.14 accepts the edit and leaves the record as it is, but the active code isn't judged.
     first.checkout = old
+    require_refusal(first, release(fee=7), "the new initial value of `Shop.fee = 7` would have no effect")
     first.start(release())
-    wait_until(first.serves, "the server is back with 0.14")
-    cluster.rolling_restart(release(fee=7))
-    assert cluster.outcome() == KEPT
-    cluster.upgrade(first)
+    wait_until(first.serves, "the server is back with the previous release")
     assert (cluster.order(), cluster.outcome()) == ({"5"}, KEPT)
