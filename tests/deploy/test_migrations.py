@@ -527,7 +527,7 @@ def test_no_timed_snapshot_stands_in_for_the_regular_one_after_a_switch():
     world = World(max_replay_time=100)
     world.deploy_all(NEW)
     server = world.cluster.servers["s1"]
-    server.node._state.verification.replay.probation = None
+    server.node._state.verification.replay.snapshot_delay = None
     server.disk.fail("create", under="/data/snapshots")
     world.wait(lambda: world.versions() == {2})
     server.apply_seconds = 0.02

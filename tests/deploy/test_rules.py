@@ -59,7 +59,7 @@ REFUSING = f"{HELD} refuses_clients is_busy"
 LIMITS = {
     # stage: as a follower, as a new leader, as a current leader, as one that can answer queries in a hand-over
     Stage.SERVING: (HELD, f"{HELD} is_busy", "", ""),
-    Stage.TENTATIVE: (HELD, *[f"{HELD} is_busy"] * 3),
+    Stage.AWAITING_EVIDENCE: (HELD, *[f"{HELD} is_busy"] * 3),
     Stage.HANDING_OVER: (
         REFUSING,
         REFUSING,
@@ -69,7 +69,7 @@ LIMITS = {
     Stage.SWITCHING: [REFUSING] * 4,
     Stage.STANDBY: [REFUSING] * 4,
     Stage.UNCONFIRMED: [f"{REFUSING} must_not_lead"] * 4,
-    Stage.OVERRIDDEN: [REFUSING] * 4,
+    Stage.MAY_OVERRIDE: [REFUSING] * 4,
 }
 
 
@@ -145,7 +145,7 @@ def after_a_clean_stop(served_index=9, **facts):
 )
 def test_an_unconfirmed_state_is_kept_only_with_an_excuse(facts, excuse):
     assert recovery.override_reason(facts) is excuse
-    assert switch.stage_of(facts) is (Stage.OVERRIDDEN if excuse else Stage.UNCONFIRMED)
+    assert switch.stage_of(facts) is (Stage.MAY_OVERRIDE if excuse else Stage.UNCONFIRMED)
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def after_a_wrong_replay(peers, learners=(), outgoing=(), **facts):
     others = {f"s{number}": PEERS[each] for number, each in enumerate(peers.split(), 2)}
     voters = tuple(name for name in ("s1", *others) if name not in (*learners, *outgoing[1:]))
     own = {"unconfirmed": Unconfirmed.DIGEST, "unconfirmed_index": 10, "verdict": Verdict.WRONG}
-    own |= {"dispute": Mismatch(False, 5, 10, ("total",)), "suspect_index": 10, "needs_witnesses": True}
+    own |= {"wrong_replay": Mismatch(False, 5, 10, ("total",)), "suspect_index": 10, "needs_witnesses": True}
     found = leader("old", membership=Membership("c", voters, learners=learners, outgoing=outgoing), **own | facts)
     return replace(found, others={name: each for name, each in others.items() if each})
 
@@ -203,7 +203,7 @@ def after_a_wrong_replay(peers, learners=(), outgoing=(), **facts):
         (after_a_wrong_replay("restarted restarted"), "lacks witnesses"),
         (after_a_wrong_replay("running restarted", had_empty_log=True), "copies"),
         (after_a_wrong_replay("running suspect", had_empty_log=True), "lacks witnesses"),
-        (after_a_wrong_replay("unverified unconfirmed"), "shares the dispute"),
+        (after_a_wrong_replay("unverified unconfirmed"), "peers may be wrong"),
         (after_a_wrong_replay("running"), "copies"),
         (after_a_wrong_replay("running running down"), "copies"),
         (after_a_wrong_replay("running running running unconfirmed"), "copies"),
@@ -217,14 +217,14 @@ def after_a_wrong_replay(peers, learners=(), outgoing=(), **facts):
         (after_a_wrong_replay("running down", accepted_entry=4), "copies"),
         (after_a_wrong_replay("running down", accepted_entry=3), "lacks witnesses"),
         (after_a_wrong_replay("running down", accepted_entry=21), "lacks witnesses"),
-        (after_a_wrong_replay("unverified down", accepted_entry=5), "shares the dispute"),
+        (after_a_wrong_replay("unverified down", accepted_entry=5), "peers may be wrong"),
         (after_a_wrong_replay("running down", needs_witnesses=False), "copies"),
         (after_a_wrong_replay("running down", verdict=Verdict.RANDOM), "copies"),
     ],
 )
 def test_a_wrong_process_copies_a_state_only_if_it_cannot_outvote_its_witnesses(facts, outcome):
-    assert recovery.is_disputed(facts) is (outcome != "copies")
-    assert recovery.is_dispute_shared(facts) is (outcome == "shares the dispute")
+    assert recovery.refuses_peer_state(facts) is (outcome != "copies")
+    assert recovery.peers_may_be_wrong(facts) is (outcome == "peers may be wrong")
     assert switch.request_of(facts, Result.DIFFERS, False, False) == (SNAPSHOT if outcome == "copies" else "")
 
 

@@ -206,7 +206,7 @@ def test_without_a_majority_one_scan_is_enough(size):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("failing", [["s3"], ["s1", "s2"], ["s1", "s2", "s3"]], ids=["outlier", "majority", "all"])
+@pytest.mark.parametrize("failing", [["s3"], ["s1", "s2"], ["s1", "s2", "s3"]], ids=["minority", "majority", "all"])
 def test_a_failed_scan_is_repeated_only_after_its_pause(failing):
     world = scanned_world(**OFTEN)
     world.set_times(*failing, scan_fails=True)

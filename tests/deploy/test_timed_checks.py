@@ -555,12 +555,12 @@ def test_a_rebuild_takes_the_majoritys_state_even_if_a_server_that_differs_leads
     world = timed_world(size=size)
     leader = leader_of(world)
     other = next(name for name in world.ids if name != leader)
-    outliers = [other, leader] if size == 5 else [leader]
-    for name in outliers:
+    minority = [other, leader] if size == 5 else [leader]
+    for name in minority:
         world.cluster.servers[name].machine.most = 1000
     world.sell(5000)
-    world.wait(lambda: len(differences(world)) == len(outliers))
-    for name in outliers:
+    world.wait(lambda: len(differences(world)) == len(minority))
+    for name in minority:
         assert isinstance(ask(world, lambda replicas, name=name: replicas.rebuild(name)), int)
         world.wait(lambda name=name: world.cluster.servers[name].machine.total == 5000)
         world.wait(lambda: all(map(world.serves, world.ids)))

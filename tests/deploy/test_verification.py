@@ -12,7 +12,7 @@ from tests.rig.verification import Server, search
 from tests.support.checked_verification import EVENTS
 from txraft.deploy import verification
 from txraft.deploy.rules.facts import Unconfirmed
-from txraft.deploy.verification import Comparison, OwnReplay, Probation, Provenance, Verification
+from txraft.deploy.verification import Comparison, OwnReplay, Provenance, SnapshotDelay, Verification
 
 WAYS = {
     "an equal digest",
@@ -40,7 +40,7 @@ def test_an_equal_digest_outweighs_a_childs_replay_in_either_order(is_child_firs
     for step in reversed(steps) if is_child_first else steps:
         step()
     replay = server.verification.replay
-    assert replay.dispute is None and replay.unsettled.mismatch.is_of_exceptions
+    assert replay.wrong_replay is None and replay.unsettled.mismatch.is_of_exceptions
 
 
 @functools.cache
@@ -51,7 +51,7 @@ def other_modules():
 
 @pytest.mark.gate
 def test_no_other_module_writes_the_records():
-    records = Provenance, OwnReplay, Probation, Comparison
+    records = Provenance, OwnReplay, SnapshotDelay, Comparison
     fields = {"is_confirmed", "is_trusted", *(each.name for record in records for each in attrs.fields(record))}
     written = [
         f"{name}: {ast.unparse(node)}"

@@ -309,7 +309,7 @@ SERVER_REPORT = reports.ServerReport(
 )
 _PLAIN_STATUS = CodeId("9fa1b47655bc", {}), False, True, False, 75, "snapshot", True
 STATUSES = {
-    "plain status": DeploymentStatus(*_PLAIN_STATUS, is_on_probation=False, overridden_index=0),
+    "plain status": DeploymentStatus(*_PLAIN_STATUS, has_snapshot_delay=False, overridden_index=0),
     "full status": DeploymentStatus(
         CodeId("9fa1b47655bc", {"attrs": "25.1.0"}, **_FILES, next_dependencies=_SALTED, keys=_KEYS),
         *_PLAIN_STATUS[1:],
@@ -321,9 +321,9 @@ STATUSES = {
         agrees={"s2": 95},
         has_host_files=True,
         is_verifying=True,
-        dispute=Mismatch(True, 106, 107, ("balances",)),
+        wrong_replay=Mismatch(True, 106, 107, ("balances",)),
         has_failed=True,
-        is_on_probation=True,
+        has_snapshot_delay=True,
         is_hashing=True,
         is_restoring=True,
         overridden_index=152,

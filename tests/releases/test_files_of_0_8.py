@@ -107,7 +107,7 @@ def test_the_timed_checks_in_the_log_give_the_suspicion_that_the_backup_has(mark
         replayed.apply(at, entry)
     stored = table_in(market / "backup").comparisons
     assert (replayed.last, replayed.code) == (stored.last, stored.code)
-    assert stored.last.outliers(stored.last.current.check.members) == [MARKET["n3"]]
+    assert stored.last.diverged_in_snapshots(stored.last.current.check.members) == [MARKET["n3"]]
 
 
 @pytest.mark.parametrize("server", MARKET)

@@ -256,7 +256,7 @@ def test_the_entries_of_timed_checks_and_their_table_give_the_same_suspicion():
         replayed.apply(comparisons.Point(index, 1000 + index), FRAMES["0.8"][name])
     record = FRAMES["0.8"]["timed checks"]
     assert restored.read(record, 0) == len(record)
-    assert restored.of("name.0.0a1b2c3d").outliers({"s1": 1, "s2": 2, "s3": 3}) == ["s3"]
+    assert restored.of("name.0.0a1b2c3d").diverged_in_snapshots({"s1": 1, "s2": 2, "s3": 3}) == ["s3"]
     assert replayed.records() == [record]
 
 

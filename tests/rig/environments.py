@@ -310,7 +310,7 @@ class Trial:
             node.sessions.comparisons.is_stale,
             node.replicas.is_quarantined,
             node._state.provenance.unconfirmed.name,
-            [bool(each) for each in (replay.dispute, replay.suspect_index, replay.has_miscomputed)],
+            [bool(each) for each in (replay.wrong_replay, replay.suspect_index, replay.has_miscomputed)],
         ]
 
 

@@ -74,8 +74,8 @@ class Server:
         verification._state = other
         for name in ("provenance", "replay", "comparison"):
             setattr(verification, name, attrs.evolve(getattr(verification, name)))
-        if probation := verification.replay.probation:
-            verification.replay.probation = attrs.evolve(probation)
+        if snapshot_delay := verification.replay.snapshot_delay:
+            verification.replay.snapshot_delay = attrs.evolve(snapshot_delay)
         return other
 
     def key(self):
@@ -118,8 +118,8 @@ class Server:
             yield "send", "added", self.index
         if replay.is_starting and self.has_calls:
             yield from [("checksums_differ", True), ("checksums_differ", False)]
-        if verification.tentative_index:
-            yield from (("peer_checksums", outcome) for outcome in ("agree", "differ", "are disputed"))
+        if verification.index_to_verify:
+            yield from (("peer_checksums", outcome) for outcome in ("agree", "differ", "are wrong"))
         if verification.needs_witnesses:
             yield from (("send", "copy_allowed", is_random) for is_random in (True, False))
         if replay.suspect_index and verification.is_trusted and self.activations:
@@ -142,7 +142,7 @@ class Server:
                 for name in COMPARISONS:
                     yield from (("check", name, is_missed, is_changed) for is_changed in [False, *[True] * is_own])
                 yield "fail_check", is_missed
-                if verification.replay.dispute:
+                if verification.replay.wrong_replay:
                     yield "check", "equal", is_missed, False, True
 
     def command(self, cause):
@@ -154,7 +154,7 @@ class Server:
     def tick(self):
         self.send("standby_ticked", False, True)
         self.send("progressed", self.index, True)
-        self.send("probation_ticked", self.index, 2, {})
+        self.send("snapshot_delay_ticked", self.index, 2, {})
 
     def restore(self):
         self.origin = self.index = self.index + 1
@@ -190,7 +190,7 @@ class Server:
             self.send("majority_agreed", self.index, True)
             self.send("leader_elected", 2, True, self.index)
 
-    def check(self, name, is_missed, is_changed, is_disputed=False):
+    def check(self, name, is_missed, is_changed, refuses_peer_state=False):
         """`is_changed`: the digest differs from this server's own report on the same check, before its restart."""
         self.index += 1
         if is_missed:
@@ -201,7 +201,7 @@ class Server:
             self.is_reported = True
         own = report(self.index, b"after" if is_changed else b"before")
         found = attrs.evolve(COMPARISONS[name], index=self.index)
-        self.send("digest_compared", own, found, self.index, is_disputed)
+        self.send("digest_compared", own, found, self.index, refuses_peer_state)
 
     def contradict(self):
         """Apply a check without pausing at it, and find that the witnesses have a different digest."""
@@ -227,7 +227,7 @@ class Server:
         self.has_differed |= bool(is_due) and outcome != "agree"
         found = Mismatch(True, self.origin + 1, self.changed_index)
         overlap = Overlap(range(self.origin + 1, self.index + 1), found if outcome == "differ" else None)
-        self.send("peer_checksums_compared", *(([], [found]) if outcome == "are disputed" else ([overlap], [])))
+        self.send("peer_checksums_compared", *(([], [found]) if outcome == "are wrong" else ([overlap], [])))
 
     def child(self, outcome):
         if outcome == "is equal":

@@ -52,9 +52,9 @@ def require_invariants(verification, state):
     assert (known.unconfirmed is Unconfirmed.SKIPPED) == (recent.cause is Unconfirmed.SKIPPED)
     assert not replay.check_index or replay.check_index > state.origin
     assert recent.cause or replay.digest_mismatch is None, "an equivalent state differs from a digest"
-    assert recent.cause or replay.dispute is None, "an equivalent state is disputed"
-    assert not replay.dispute or (
-        replay.dispute.is_of_state and replay.dispute.last_index <= max(state.changed_index, state.origin)
+    assert recent.cause or replay.wrong_replay is None, "an equivalent state has a wrong replay"
+    assert not replay.wrong_replay or (
+        replay.wrong_replay.is_of_state and replay.wrong_replay.last_index <= max(state.changed_index, state.origin)
     )
     assert replay.suspect_index or not replay.has_miscomputed
     assert not unsettled or unsettled.origin is None or replay.has_differed
@@ -69,13 +69,13 @@ def require_no_way_back(verification, step):
         has_failed = step.name == "digest_compared" and step.arguments[0].problem and before.check_index
         assert replay.verified_index >= before.verified_index or has_failed
         assert replay.is_starting <= before.is_starting and replay.has_differed >= before.has_differed
-        assert before.probation or not replay.probation
+        assert before.snapshot_delay or not replay.snapshot_delay
 
 
 def _do_peers_count(step):
     """Return whether the digests that a check compares with can't stem from this server's own mistake."""
-    own, _, _, is_disputed = step.arguments
-    return not is_disputed or own.index <= step.replay.check_index
+    own, _, _, refuses_peer_state = step.arguments
+    return not refuses_peer_state or own.index <= step.replay.check_index
 
 
 def way_to_confirmation(step, first_index):
@@ -136,7 +136,7 @@ def require_no_forgotten_mismatch(verification, state, step):
         assert has_warned, "no peer has the original results, and nobody is warned"
     is_rejected = "checksums" in step.name and any(each.mismatch.is_of_state for each in step.effects)
     if is_rejected and state.changed_index and state.activations:
-        assert verification.replay.dispute, "a wrong state isn't disputed"
+        assert verification.replay.wrong_replay, "a wrong replay isn't recorded"
     if step.name == "peers_consulted" and unsettled and verification.is_trusted:
         assert unsettled.origin != state.origin, "a wrong replay is served without a warning"
 
@@ -146,17 +146,17 @@ def require_no_forgiven_process(verification, state, step):
     before, replay = step.replay, verification.replay
     was_active = step.provenance.unconfirmed <= Unconfirmed.DIGEST
     if replay.digest_mismatch and not before.digest_mismatch and was_active and state.activations:
-        assert verification.needs_witnesses, "a differing digest of the active code is no dispute"
+        assert verification.needs_witnesses, "a differing digest of the active code proves no wrong replay"
     if replay.has_miscomputed and not before.has_miscomputed:
         assert replay.digest_mismatch, "checksums alone have convicted a process"
     if before.has_miscomputed and not replay.has_miscomputed:
         assert (step.name, step.arguments) == ("copy_allowed", (True,)), "a wrong process is forgiven"
     if before.suspect_index and not replay.suspect_index and step.name != "copy_allowed":
         assert step.name == "majority_agreed" and step.arguments[0] > before.suspect_index, "a suspect isn't checked"
-    if step.name == "restored" and before.has_miscomputed and before.dispute and was_active:
+    if step.name == "restored" and before.has_miscomputed and before.wrong_replay and was_active:
         assert verification.is_confirmed == before.may_copy, "a snapshot ignores the rules' decision"
-    if replay.dispute and not before.dispute:
-        assert not replay.may_copy, "an earlier dispute's permission counts"
+    if replay.wrong_replay and not before.wrong_replay:
+        assert not replay.may_copy, "the permission for an earlier wrong replay counts"
 
 
 class CheckedVerification(Verification):

@@ -20,7 +20,7 @@ class Override:
     Holds the operator's permission to serve an unconfirmed state (`accept_changed_code`), and the time spent waiting
     for a server with a confirmed state.
 
-    :ivar waited_s: for how long no server has answered clients, or this server's replay has been disputed.
+    :ivar waited_s: for how long no server has answered clients, or `recovery.refuses_peer_state` has held.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState) -> None:
@@ -64,7 +64,8 @@ class Override:
         # can't tell whether another server is answering clients.
         if not facts.is_current:
             return False
-        if (self._state.verification.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
+        is_served = self._state.verification.is_trusted or peer_codes.is_served(facts)
+        if is_served and not recovery.refuses_peer_state(facts):
             # New commands may arrive now, but `accept_changed_code` was meant only for the entries from before the
             # start.
             self._accepted_index = 0

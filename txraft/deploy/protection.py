@@ -101,8 +101,8 @@ class Protection(Extension):
             self.reporter.announce(raft, facts)
         if self._taker.replay_s > self._taker.limit_s:
             self._gate.announce_if_due(raft)
-        if self._replay.probation is not None:
-            self._gate.tick(raft, self._replay.probation)
+        if self._replay.snapshot_delay is not None:
+            self._gate.tick(raft, self._replay.snapshot_delay)
         if (switching := self.migrations.switching) is not None:
             self.migrations.tick(raft, switching)
 
@@ -129,7 +129,7 @@ class Protection(Extension):
             self._verification.added(run.last_index)
         if is_trusted and not is_check and not self.deployments.is_busy:
             return False
-        # The new leader's first entry is the last chance to verify tentative entries against the peers' checksums.
+        # The new leader's first entry is the last chance to verify replayed entries against the peers' checksums.
         ends_replay = self._replay.is_starting and run.term == raft.term
         if is_check or ends_replay or self.deployments.has_trust_changed:
             self.deployments.evaluate(raft)
@@ -208,7 +208,7 @@ class Protection(Extension):
             rows.NO_CHECKS: lambda _: state.has_users_code and server.settings.check_percent == 0,
             rows.LACKS_DIGESTS: lambda _: timed.is_on,
             rows.NEEDS_NO_TIMED_CHECKS: lambda _: not timed.is_on,
-            rows.PROBATION: lambda _: self._replay.probation is not None,
+            rows.JUST_STARTED: lambda _: self._replay.snapshot_delay is not None,
             rows.CHECK_IS_FAR: lambda _: not self._gate.is_check_near(),
         }
 

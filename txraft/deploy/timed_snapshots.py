@@ -1,6 +1,6 @@
 """
-Delays the timed snapshots of `max_replay_time` until they can't make a wrong state permanent: the probation must have
-ended, and a check must agree with the state. See `node.snapshots.replay_limit`.
+Delays the timed snapshots of `max_replay_time` until they can't make a wrong state permanent: the `SnapshotDelay` must
+have ended, and a check must agree with the state. See `node.snapshots.replay_limit`.
 
 Regular checks are 50 digests apart by default, so a busy server would replay for that long. Unless `check_percent` is
 set, the leader therefore appends an `Announcement` once the commands have taken ten digests. Each server takes its
@@ -21,7 +21,7 @@ from txraft.deploy.replicas.checks import DELAY_S
 from txraft.deploy.replicas.timed_checks import RESTART_DELAY_S
 from txraft.deploy.rules import peer_codes
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.verification import Probation
+from txraft.deploy.verification import SnapshotDelay
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.replay_limit import ReplayLimit
@@ -66,19 +66,21 @@ class TimedSnapshotGate:
         self._deployments = deployments
 
     def after_election(self, raft: Raft) -> None:
-        """Call this when a starting server applies its leader's first entry, which may end the probation."""
+        """Call this when a starting server applies its leader's first entry, which may end the snapshot delay."""
         first_term, _ = self._first_command(raft)
         is_first_election = first_term >= (raft.log.term(raft.applied_index - 1) or 0)
         self._verification.leader_elected(raft.term, is_first_election, self._state.agreed_index(raft.server_id))
 
-    def tick(self, raft: Raft, probation: Probation) -> None:
-        """Call this in each tick of the probation."""
+    def tick(self, raft: Raft, delay: SnapshotDelay) -> None:
+        """Call this in each tick of the snapshot delay."""
         if self._server.is_replaying or raft.leader_id is None or not raft.has_applied_own_term:
             return
         # Only the first delay counts, so don't search the log again.
-        must_wait = probation.ends_at is not None or self._deployments.is_enabled or self._has_replayed(raft)
-        peers = self._deployments.statuses.others(raft) if probation.agreeing else {}
-        self._verification.probation_ticked(self._server.clock.seconds(), RESTART_DELAY_S if must_wait else 0, peers)
+        must_wait = delay.ends_at is not None or self._deployments.is_enabled or self._has_replayed(raft)
+        peers = self._deployments.statuses.others(raft) if delay.agreeing else {}
+        self._verification.snapshot_delay_ticked(
+            self._server.clock.seconds(), RESTART_DELAY_S if must_wait else 0, peers
+        )
 
     def _first_command(self, raft: Raft) -> tuple[int, float]:
         """Return (term, index) of the first command after the restored snapshot; (current term, infinity) if none."""

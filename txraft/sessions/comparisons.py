@@ -34,7 +34,7 @@ _LENGTH_BYTES = 4
 
 ATTEMPTS = 3
 """
-A server counts as an outlier once its snapshots have differed from the majority's at this many consecutive checks.
+A server counts as diverged once its snapshots have differed from the majority's at this many consecutive checks.
 """
 
 
@@ -252,10 +252,10 @@ class Findings(Struct):
         count as a difference.
         """
         # A suspicion alone doesn't restrict a server, except that it can't be the source of a rebuild.
-        has_outlier = bool(self.alarms and self.outliers(self.current.check.members))
-        return has_outlier or any(alarm.parts for alarm in self.alarms.values())
+        has_diverged = bool(self.alarms and self.diverged_in_snapshots(self.current.check.members))
+        return has_diverged or any(alarm.parts for alarm in self.alarms.values())
 
-    def outliers(self, members: Mapping[str, int]) -> list[str]:
+    def diverged_in_snapshots(self, members: Mapping[str, int]) -> list[str]:
         """
         Return the members whose snapshots differed at `ATTEMPTS` consecutive checks. `members` maps ids to data
         directories.
@@ -306,7 +306,7 @@ class Findings(Struct):
         self.alarms = self.alarms_of(members)
         if round_.check.attempt == 1:
             known = self.suspicions or {}
-            self.suspicions = {server_id: known[server_id] for server_id in self.outliers(members)}
+            self.suspicions = {server_id: known[server_id] for server_id in self.diverged_in_snapshots(members)}
 
     def alarms_of(self, members: Mapping[str, int]) -> dict[str, Alarm]:
         """Return the alarms about these servers with these data directories, sorted by server id."""

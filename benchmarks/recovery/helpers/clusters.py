@@ -40,7 +40,7 @@ NAMES = "n1", "n2", "n3"
 ACCOUNTS = [f"{number:02}" for number in range(100)]
 RECOVERY_DEADLINE_S = 3600
 NO_FSYNC = "fsync=no\naccept_data_loss=yes\n"
-NO_PROBATION = "import txraft.deploy.{module} as module; module.RESTART_DELAY_S = 0\n"
+NO_DELAY = "import txraft.deploy.{module} as module; module.RESTART_DELAY_S = 0\n"
 """Nothing verifies the replay of copied calls, so the ageing would wait ten minutes for its first timed snapshot."""
 REPLAY_KEY = "max_replay_time=3s\n"
 PRELUDE = """
@@ -272,7 +272,7 @@ class Txraft(Cluster):
         prelude = PRELUDE.format(checkout=str(self.checkout))
         is_ageing = (directory / "raft.conf").read_text().endswith(NO_FSYNC)
         module = "probation" if (self.checkout / "txraft/deploy/probation.py").exists() else "timed_snapshots"
-        return prelude + (NO_PROBATION.format(module=module) if is_ageing and has_replay_key(self.checkout) else "")
+        return prelude + (NO_DELAY.format(module=module) if is_ageing and has_replay_key(self.checkout) else "")
 
     def spawn(self, directory: pathlib.Path) -> subprocess.Popen[bytes]:
         return launch(directory, self.prelude(directory), self.checkout)

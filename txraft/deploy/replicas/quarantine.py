@@ -95,9 +95,9 @@ class Quarantine:
             self._server.lift(self._restriction)
         if (findings := self._findings) is not None:
             # Record this separately, because a rebuild clears the difference in `findings`.
-            is_outlier = bool(findings.outliers({raft.server_id: self._server.identity.incarnation}))
+            has_diverged = bool(findings.diverged_in_snapshots({raft.server_id: self._server.identity.incarnation}))
             agreed_index = 0 if self.rebuild_index else findings.agreed.get(raft.server_id, Point()).index
-            self._verification.snapshots_compared(is_outlier, agreed_index)
+            self._verification.snapshots_compared(has_diverged, agreed_index)
 
     def _is_cleared(self, raft: Raft) -> bool:
         """

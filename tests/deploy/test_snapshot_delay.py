@@ -137,7 +137,7 @@ def test_a_check_from_before_the_crash_is_no_news():
     world.start_again(crashed)
     wait_for_service(world)
     world.run(3)
-    assert world.node(crashed)._state.verification.replay.probation
+    assert world.node(crashed)._state.verification.replay.snapshot_delay
 
 
 def test_a_deployment_that_changes_results_ends_it():
