@@ -103,14 +103,12 @@ def test_after_the_load_falls_no_snapshot_waits_for_another_early_check():
     assert with_extras(world) and not is_waiting(world, "s1")
 
 
-@pytest.mark.parametrize("cause", ["check_percent", "previous release", "max_replay_time"])
+@pytest.mark.parametrize("cause", ["check_percent", "max_replay_time"])
 def test_without_early_checks_on_the_leader_no_follower_starts_early(cause, monkeypatch):
     world = checked_world(**{"max_replay_time": 0} if cause == "max_replay_time" else {})
     leader = world.cluster.elect()
     if cause == "check_percent":
         monkeypatch.setattr(leader._server, "settings", attrs.evolve(leader.settings, check_percent=2))
-    elif cause == "previous release":
-        monkeypatch.setattr(leader.upgrades, "behind", lambda level: roles(world)[1:])
     _, intervals = watch(world, 9)
     assert not intervals and not any(files_of(world, name, "/snapshots/") for name in world.ids)
 

@@ -74,7 +74,7 @@ class Protection(Extension):
         self.replicas = replicas = deployments.replicas
         self.verifier = deployments.verifier
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
-        self._gate = TimedSnapshotGate(server, state, snapshots, replay_limit, upgrades, deployments)
+        self._gate = TimedSnapshotGate(server, state, snapshots, replay_limit, deployments)
         self.reporter = Reporter(server, state, deployments)
         self.migrations = Migrations(server, state, snapshots, upgrades, forker)
         self.may_convert_state = self.migrations.switching is not None

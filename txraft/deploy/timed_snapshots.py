@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 
 from txraft.core.leader import Leader
-from txraft.core.levels import Feature
 from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
@@ -25,7 +24,6 @@ from txraft.deploy.verification import SnapshotDelay
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.replay_limit import ReplayLimit
-from txraft.node.upgrades import Upgrades
 
 LEAD_SHARE = 0.1
 """
@@ -49,14 +47,12 @@ class TimedSnapshotGate:
         state: TrackedState,
         snapshots: SnapshotKeeper,
         replay_limit: ReplayLimit,
-        upgrades: Upgrades,
         deployments: Deployments,
     ) -> None:
         self._server = server
         self._snapshots = snapshots
         self._taker = snapshots.taker
         self._replay_limit = replay_limit
-        self._upgrades = upgrades
         self._announced = 0, 0.0
         """The newest snapshot's index and the replay time after that snapshot, as of the last announcement."""
         self._state = state
@@ -112,8 +108,7 @@ class TimedSnapshotGate:
         # The leader knows its schedule. `is_check_near` also guesses, and is wrong after an operator's check.
         if checks.is_announced(findings) or self._is_nearly_over(checks.pause_s(findings) or 0.0):
             return
-        if self._upgrades.all_know(Feature.ANNOUNCED_CHECKS):
-            checks.announce_if_due(raft.role, findings, replay_s)
+        checks.announce_if_due(raft.role, findings, replay_s)
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """Start a snapshot at an announcement, and record any agreement. Call this after each run of CHECK entries."""
