@@ -1,4 +1,4 @@
-"""Only the two modules about records ask a library what one is, so that each feature takes the same classes."""
+"""Only the three modules about records ask a library what one is, so that each feature takes the same classes."""
 
 import re
 from pathlib import Path
@@ -24,4 +24,4 @@ def test_only_the_modules_about_records_know_what_a_record_is():
         for name, text in sources.items()
         if ASKS.search(text) or (name.startswith(("typed/", "parts/", "api/")) and ALSO_ASKS.search(text))
     }
-    assert asking == {"util/fields.py", "typed/values/records.py"}
+    assert asking == {"util/fields.py", "util/records.py", "typed/values/records.py"}

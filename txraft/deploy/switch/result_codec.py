@@ -28,7 +28,7 @@ from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cache, lru_cache, reduce
+from functools import lru_cache, reduce
 from inspect import getattr_static
 from operator import attrgetter, length_hint, or_
 from pathlib import PosixPath, PurePosixPath
@@ -40,10 +40,10 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 from twisted.python.failure import Failure
 
-from txraft.typed.values.records import Record
 from txraft.user_code.fingerprint import Code
 from txraft.user_code.ownership import is_stdlib
 from txraft.util.fields import Field, fields_of, post_init_of
+from txraft.util.records import record_of
 
 MAX_BYTES = 16 << 20
 MAX_DEPTH = 64
@@ -58,7 +58,6 @@ _PLAIN = {type(None), bool, int, float, str, bytes}
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, bytes, tuple, list, dict, set, frozenset)}
 _RECORD_MODULES = {"builtins", "collections", "fractions", "ipaddress", "types", "uuid", "urllib.parse"}
 _UNSET = object()
-_record_of = cache(Record)
 _DAY = ("year", "month", "day")
 _TIME = ("hour", "minute", "second", "microsecond", "tzinfo", "fold")
 
@@ -318,7 +317,7 @@ class _Class:
             raise CannotTravel(self._problem)
         attributes |= {name: self._default(name) for name in self.fields if name not in attributes}
         if self.is_struct:
-            [made] = _record_of(self.kind).make(1)
+            [made] = record_of(self.kind).make(1)
         elif self.is_error:
             made = self.base.__new__(self.kind)
             BaseException.__init__(made, *content)

@@ -24,9 +24,10 @@ from txraft.typed.snapshots.conversion import choices_in, item_types, member_of
 from txraft.typed.snapshots.image import shown
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, Incomplete, family_of, field_types, record_of
+from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, Incomplete, family_of, field_types
 from txraft.typed.values.types import Description, describe, reads
 from txraft.util.fields import fields_of
+from txraft.util.records import record_of
 
 _COLLECTIONS: dict[type, Any] = {
     kinds.ListType: list,

@@ -42,11 +42,11 @@ from txraft.typed.json.json_times import as_rfc_3339
 from txraft.typed.json.json_values import dumps, loads, name_of, printable
 from txraft.typed.values.encoding import MAX_DEPTH
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import record_of
 from txraft.typed.values.stand_ins import Source, convert, has_attrs
 from txraft.typed.values.types import is_inexact
 from txraft.util.duplicates import DuplicateName
 from txraft.util.real_time import dt
+from txraft.util.records import record_of
 
 
 def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:

@@ -25,9 +25,10 @@ from uuid import UUID
 import msgspec
 
 from txraft.typed.values.encoding import plain_date, sorted_items
-from txraft.typed.values.records import RECORD, family_of, record_of
+from txraft.typed.values.records import RECORD, family_of
 from txraft.util.duplicates import require_unique_names
 from txraft.util.real_time import dt
+from txraft.util.records import record_of
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 """The strings that represent non-finite floats, which JSON numbers can't express."""

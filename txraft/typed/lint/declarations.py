@@ -23,9 +23,10 @@ from txraft.typed.lint.type_warnings import ignored_limits
 from txraft.typed.model.machine import shadowed_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import WRAPS, Part, layout_of, original, types_in, why_shadowed
 from txraft.typed.values.encoding import classes_in, type_info
-from txraft.typed.values.records import RECORD, family_of, field_types, record_of
+from txraft.typed.values.records import RECORD, family_of, field_types
 from txraft.util.decorators import layers_of, undecorated
 from txraft.util.fields import is_attrs, is_dataclass
+from txraft.util.records import record_of
 
 _MARKS = {
     "txraft_kind": "",

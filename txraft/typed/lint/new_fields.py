@@ -22,11 +22,12 @@ from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
-from txraft.typed.values.records import RECORD, Classes, family_of, record_of
+from txraft.typed.values.records import RECORD, Classes, family_of
 from txraft.typed.versions.advice import Misfit, Need
 from txraft.typed.versions.migration import Migration, lineage_of
 from txraft.typed.versions.schemas import Schema, stored_types
 from txraft.util.fields import post_init_name
+from txraft.util.records import record_of
 
 TRIALS = 8
 """A default is computed this many times, to see whether it stays the same."""

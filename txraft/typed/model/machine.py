@@ -21,13 +21,14 @@ from txraft.typed.model.scope import RUNNING, drawing_from, entered
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, inner_values, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
-from txraft.typed.values.records import RECORD, family_of, record_of
+from txraft.typed.values.records import RECORD, family_of
 from txraft.typed.values.refusals import mentions, why_refused
 from txraft.typed.values.stand_ins import stand_in
 from txraft.user_code.loaded import record_imports
 from txraft.util.decorators import title_of, undecorated
 from txraft.util.fields import is_dataclass
 from txraft.util.real_time import dt
+from txraft.util.records import record_of
 
 M = TypeVar("M", bound="Machine")
 P = ParamSpec("P")

@@ -30,9 +30,9 @@ from txraft.typed.model.scope import RUNNING
 from txraft.typed.model.transactions import Nested, Undo
 from txraft.typed.values.encoding import parts_of
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import record_of
 from txraft.typed.values.types import Notation, describe
 from txraft.user_code.fingerprint import Code, code_of, with_libraries
+from txraft.util.records import record_of
 
 R = TypeVar("R")
 

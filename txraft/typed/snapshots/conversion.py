@@ -22,7 +22,8 @@ from twisted.logger import Logger
 from txraft.typed.calls.round_trip import changes
 from txraft.typed.values.encoding import StateCodec, exact, inner_values, type_info
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import RECORD, family_of, record_of
+from txraft.typed.values.records import RECORD, family_of
+from txraft.util.records import record_of
 
 
 def reencoded(value: object, annotation: Any, title: str) -> Any:

@@ -52,19 +52,10 @@ from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.snapshots.conversion import OldMember, reencoded, replace_enums
 from txraft.typed.snapshots.digest import Fields, Progress
 from txraft.typed.values.encoding import classes_in, parts_of, sorted_items
-from txraft.typed.values.records import (
-    ENUM,
-    RECORD,
-    ROW,
-    Classes,
-    Incomplete,
-    Record,
-    complete_all,
-    family_of,
-    record_of,
-)
+from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, Incomplete, complete_all, family_of
 from txraft.util.fields import is_attrs
 from txraft.util.real_time import dt, real_class
+from txraft.util.records import Record, record_of
 
 CHUNK_BYTES = 1 << 20
 """The size limit of a snapshot's chunk. Most chunks are near `PIECE_BYTES`."""

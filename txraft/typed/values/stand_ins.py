@@ -27,9 +27,10 @@ import msgspec
 from msgspec import UNSET
 
 from txraft.typed.values.generics import class_of, substitute
-from txraft.typed.values.records import RECORD, ROW, Record, family_of, field_types, record_of, remember
+from txraft.typed.values.records import RECORD, ROW, family_of, field_types, remember
 from txraft.util.fields import Field, fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
 from txraft.util.real_time import is_fake, real_class
+from txraft.util.records import Record, record_of
 
 ORIGINAL = "__txraft_original__"
 """The name of the attribute in which a stand-in class keeps the user's type that it replaces."""

@@ -22,9 +22,10 @@ from txraft.typed.model.scope import RUNNING
 from txraft.typed.snapshots.image import Image, Reader, Unwritable, image_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, family_of, record_of
+from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, family_of
 from txraft.typed.values.types import contrast, describe, reads
 from txraft.typed.versions.migration import Migration, title_of
+from txraft.util.records import record_of
 
 Alive = Callable[[], None]
 
