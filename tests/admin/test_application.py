@@ -19,10 +19,10 @@ from tests.support.stored import Shop
 from txraft import Machine, command, query
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
-from txraft.admin.operations import application
 from txraft.errors import ChildFailed
 from txraft.parts import Jobs
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.admin import application
 from txraft.typed.state_machine import TypedStateMachine
 
 TOKEN, MONITOR = b"0123456789abcdef-operator", b"0123456789abcdef-monitor"
@@ -239,7 +239,9 @@ def test_only_watches_that_wait_count_for_the_limit_and_each_end_frees_a_place(s
 
     def watch(seen, wait_ms):
         request = {"method": "balance", "positional": ["ann"]}
-        return Deferred.fromCoroutine(site.admin.operations.application.watch(seen, wait_ms, **request))
+        return Deferred.fromCoroutine(
+            site.admin.operations.feature(application.Application).watch(seen, wait_ms, **request)
+        )
 
     site.raftctl("call deposit ann 1")
     seen = site.servers.result(watch("", 0))["digest"]
@@ -283,7 +285,7 @@ class Forker:
 
 def test_only_large_work_is_left_to_a_child(site):
     site.raftctl("call fill 3000")
-    forker = site.admin.operations.application._forker = Forker()
+    forker = site.admin.operations.feature(application.Application)._forker = Forker()
     page = site.admin.post("/v1/state/page", {"path": ["guests"], "offset": 2999}).json
     preview = '{"name": "é2999", "stays": [[2999, 86400]]}'
     assert (page["size"], page["items"]) == (3000, [{"key": "2999", "type": "Guest", "size": 2, "preview": preview}])

@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.coordinated import Site
 from txraft import Machine, command
-from txraft.admin.cli import cancel_all
 from txraft.parts import Jobs
+from txraft.parts.jobs.admin import cancel_all
 from txraft.typed.calls.methods import encode_call
 
 pytestmark = pytest.mark.gate

@@ -16,12 +16,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.support.coordinated import ESCAPES, Site
 from tests.support.http import started
 from txraft import Machine, command
-from txraft.admin.cli import lock, raftctl
+from txraft.admin.cli import raftctl
 from txraft.admin.client.asking import ErrorResponse
-from txraft.admin.operations import coordination
 from txraft.admin.problems import Unreachable
 from txraft.config.sources import from_environment
 from txraft.parts import Coordinator, Jobs, Locks
+from txraft.parts.admin import local
+from txraft.parts.locks.admin import command as lock
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.model.parts import layout_of
 
@@ -268,7 +269,7 @@ def test_a_waiter_is_answered_at_its_turn_and_a_dead_one_gets_no_whole_lease(mon
     )
     site.cluster.run(1)
     assert not waiting.is_answered
-    monkeypatch.setattr(coordination, "MAX_WAITING", 1)
+    monkeypatch.setattr(local, "MAX_WAITING", 1)
     assert site.admin.post("/v1/locks/acquire", waiter).json["pause_ms"] == 1000
     site.admin.post("/v1/locks/release", {"name": "a", "claim": "x"})
     assert site.cluster.run_until(lambda: waiting.is_answered, 0.1)

@@ -12,9 +12,8 @@ from twisted.internet.error import ConnectionDone
 from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 
-from tests.support.http import Admin, follower_of, started
-from txraft.admin.http.api import ROUTES, document
-from txraft.admin.http.service import all_endpoints
+from tests.support.http import ROUTES, Admin, all_endpoints, follower_of, started
+from txraft.admin.http.api import document
 from txraft.admin.problems import CLIENT_KINDS, KINDS_BY_CODE
 from txraft.config.keys import KEYS
 

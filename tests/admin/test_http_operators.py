@@ -14,12 +14,10 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from tests.support.config import parse
-from tests.support.http import Admin, started
+from tests.support.http import ROUTES, Admin, all_endpoints, started
 from tests.support.memory_links import log_lines
 from tests.support.readme import command
 from txraft.admin.cli.certs import write_certificates
-from txraft.admin.http.api import ROUTES
-from txraft.admin.http.service import all_endpoints
 from txraft.admin.private_files import read_token
 from txraft.server.assembly import make_http
 

@@ -11,10 +11,9 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from tests.support.config import parse
-from tests.support.http import CHANGES, ORIGINAL_CHANGES, Admin, started
+from tests.support.http import CHANGES, ORIGINAL_CHANGES, Admin, all_endpoints, started
 from tests.support.memory_links import log_lines
 from txraft.admin.http.endpoints import MAX_BODY_BYTES, MAX_DISCARDED_BYTES, SECURITY_HEADERS
-from txraft.admin.http.service import all_endpoints
 from txraft.admin.private_files import read_token
 from txraft.errors import ConfigError
 from txraft.server.assembly import make_http

@@ -20,10 +20,11 @@ import txraft
 from tests.support.raftctl import Terminal
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
-from txraft.admin.cli import importing, raftctl
+from txraft.admin.cli import raftctl
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.parts import Database, Jobs
+from txraft.parts.database.admin import import_command as importing
 from txraft.parts.database.importing import Import
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.http import CHANGES, Admin, started
+from tests.support.http import CHANGES, ROUTES, Admin, started
 from txraft import Machine, command, query
-from txraft.admin.http.api import ROUTES
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 

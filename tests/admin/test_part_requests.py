@@ -17,9 +17,10 @@ from twisted.internet.task import deferLater
 
 from tests.support.coordinated import Site
 from txraft import Machine
-from txraft.admin.cli import lock, raftctl
-from txraft.admin.cli.watchdog import Outcome
+from txraft.admin.cli import raftctl
 from txraft.parts import Coordinator, Jobs
+from txraft.parts.locks.admin import command as lock
+from txraft.parts.locks.admin.watchdog import Outcome
 
 pytestmark = pytest.mark.gate
 

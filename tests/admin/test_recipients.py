@@ -23,7 +23,9 @@ from txraft.admin import AdminClient, Asker
 from txraft.admin.cli import raftctl
 from txraft.admin.http import endpoints
 from txraft.admin.problems import BadRequest, NoAnswer, Unreachable, problem_of
+from txraft.parts.locks.admin.operations import LockOperations
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.admin.application import Application
 
 BALANCER = "127.0.0.1:8000"
 IDS = ["s1", "s2", "s3"]
@@ -253,7 +255,7 @@ def holding(network):
     """The client holds a lock, and so knows the members' addresses."""
     answer = {"cluster_id": "c", "admin_addresses": [f"{each}:29998" for each in IDS]}
     for admin in network.admins.values():
-        admin.operations.coordination.lock = lambda action, **_: answer
+        admin.operations.feature(LockOperations).lock = lambda action, **_: answer
     network.renew = lambda: network.client.lock("renew", {"name": "a", "token": 1, "lease_ms": 1000}, 3, 10)
     assert network.result(network.renew()) == answer
     return network
@@ -295,8 +297,8 @@ def test_a_request_outlasts_a_short_time_in_which_the_balancer_passes_over_its_s
 
 
 def test_a_watch_leaves_a_server_that_freezes(network):
-    network.admins["s1"].operations.application.watch = lambda **_: Deferred()
-    network.admins["s2"].operations.application.watch = lambda **_: {"result_json": "1"}
+    network.admins["s1"].operations.feature(Application).watch = lambda **_: Deferred()
+    network.admins["s2"].operations.feature(Application).watch = lambda **_: {"result_json": "1"}
     network.balance("s1")
     watching = network.client.watch({"method": "a"})
     network.wait(0.2)

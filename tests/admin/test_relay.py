@@ -11,13 +11,13 @@ from twisted.internet.error import ConnectionRefusedError
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.config import parse
-from tests.support.http import Admin
+from tests.support.http import ROUTES, Admin
 from tests.support.manhole import Telnet, log_texts
 from txraft.admin import AdminClient, Asker
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
 from txraft.admin.http import RELAYED, RELAYED_READS
-from txraft.admin.http.api import ROUTES, Relay
+from txraft.admin.http.route import Relay
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.problems import problem_of
 from txraft.errors import Quarantined

@@ -18,15 +18,16 @@ from tests.support.http import Admin
 from tests.support.stored import Shop
 from tests.support.typed_log import Log
 from txraft import migration
-from txraft.admin.cli import connection, raftctl, sql_writing
+from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Asker
-from txraft.admin.operations.sql import Sql
 from txraft.admin.problems import CallUnknown
 from txraft.errors import ChildFailed, ProtocolError
 from txraft.parts import Coordinator
 from txraft.parts.database import query_timer, trial
+from txraft.parts.database.admin import writing
+from txraft.parts.database.admin.operations import Sql
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.prefixes import REPAIR
@@ -215,7 +216,7 @@ def test_a_dry_run_shows_the_rows_of_a_cascade(site, tmp_path, monkeypatch):
     site.raftctl("sql", "--write", items)
     with contextlib.closing(sqlite3.connect(tmp_path / "ids")) as ids:
         ids.execute("CREATE TABLE t AS VALUES (1), (2)")
-    monkeypatch.setattr(sql_writing, "BATCH_ROWS", 1)
+    monkeypatch.setattr(writing, "BATCH_ROWS", 1)
     monkeypatch.setattr(query_timer, "QUERY_S", -1)
     each = ["DELETE FROM orders WHERE id = ?", "--from", str(tmp_path / "ids"), "--select", "SELECT * FROM t"]
     for words in (["DELETE FROM orders"], each):
@@ -337,7 +338,7 @@ def test_a_long_trial_runs_in_a_child_until_its_limit(site, monkeypatch):
 
 
 def test_rows_come_back_in_batches_that_stop_at_the_first_conflict(site, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(sql_writing, "BATCH_ROWS", 2)
+    monkeypatch.setattr(writing, "BATCH_ROWS", 2)
     rows = [(3, 1, b"\xff"), (4, 2**63 - 1, "é"), (5, 3, None), (1, 4, None), (6, 5, None)]
     with contextlib.closing(sqlite3.connect(tmp_path / "good")) as good, good:
         good.execute("CREATE TABLE t (a, b, c)").executemany("INSERT INTO t VALUES (?, ?, ?)", rows)
@@ -362,7 +363,7 @@ def test_rows_come_back_in_batches_that_stop_at_the_first_conflict(site, tmp_pat
 
 
 def test_rows_whose_answer_is_lost_are_named(site, tmp_path, monkeypatch):
-    monkeypatch.setattr(sql_writing, "BATCH_ROWS", 2)
+    monkeypatch.setattr(writing, "BATCH_ROWS", 2)
     with contextlib.closing(sqlite3.connect(tmp_path / "good")) as good:
         good.execute("CREATE TABLE t AS VALUES (1), (2), (4)")
     words = ["sql", "--write", "UPDATE orders SET amount = amount + ?", "--from", str(tmp_path / "good"), "--select"]
@@ -406,7 +407,7 @@ def test_the_schema_stays_while_a_migration_waits(site):
         def convert(self, old: Shop) -> None:
             pass
 
-    site.admin.operations.sql._machine = Log(Next, Shop).replica
+    site.admin.operations.feature(Sql)._machine = Log(Next, Shop).replica
     answer = site.admin.post("/v1/sql/write", {"sql": "DROP INDEX by_customer"})
     assert (answer.code, "or a migration" in str(answer.json)) == (400, True)
 

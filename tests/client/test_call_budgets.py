@@ -19,14 +19,14 @@ from tests.support.processes import free_ports
 from tests.support.simulated_clients import Network
 from txraft import Machine, command, query
 from txraft.client.driver import result_of
+from txraft.client.embedded.direct import OwnPort
 from txraft.parts import Database, Jobs
-from txraft.server.embedded.direct import OwnPort
 from txraft.testing.checks import store_truth
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
 LAYERS = {
-    "client": ("txraft.client", "txraft.server.embedded.direct", "inspect"),
+    "client": ("txraft.client", "txraft.client.embedded.direct", "inspect"),
     "port": ("txraft.typed.port", "txraft.frontend", "txraft.typed.calls.wire"),
     "machine": ("txraft.typed", "txraft.sessions", "txraft.parts", "copy"),
 }

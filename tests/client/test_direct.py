@@ -11,9 +11,9 @@ from tests.support.client_bank import Bank
 from tests.support.nodes import stop_serving
 from tests.support.simulated_clients import Network
 from txraft.client.driver import result_of
+from txraft.client.embedded.direct import OwnPort
 from txraft.client.server_choice import KnownCluster, ServerChoice
 from txraft.errors import CommandTooLarge, NotAllowed
-from txraft.server.embedded.direct import OwnPort
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 

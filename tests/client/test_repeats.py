@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.clients import HELLO, Client, no_probe
+from txraft.call_signatures import TIMEOUT_S
 from txraft.client.calls import QUERY
 from txraft.client.connection import CHECK_S, MIN_CHECK_S, SILENCE_S
-from txraft.client.protocol import TIMEOUT_S
 from txraft.errors import Unavailable
 from txraft.typed.calls.wire import VERSION, Forget, Hello, Reason, Result, Unchanged, Welcome, encode
 

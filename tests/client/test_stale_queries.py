@@ -11,10 +11,10 @@ from tests.support.simulated_clients import Network
 from txraft import Machine, command, helper, query
 from txraft.client import Remote, stale, watch
 from txraft.client.driver import result_of
+from txraft.client.embedded.own_reads import OwnReads
 from txraft.client.stale_queries import max_age_ms
 from txraft.config.plugins import id_of
 from txraft.errors import NotAllowed, Unavailable
-from txraft.server.embedded.own_reads import OwnReads
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 from txraft.testing import InMemory

@@ -7,13 +7,12 @@ import msgspec
 import pytest
 from twisted.internet.task import deferLater
 
-from tests.support.http import Admin
+from tests.support.http import ROUTES, Admin
 from tests.support.migrating import bank, bank_v1
 from tests.support.seeds import seeds
 from tests.support.simulated_api import Ports
 from tests.support.simulated_clients import Network
 from txraft import migration
-from txraft.admin.http.api import ROUTES
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.core.change import Change

@@ -10,11 +10,11 @@ from twisted.python.failure import Failure
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import scripted, tabled
-from txraft.admin.operations.operations import sql_of
+from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import BadRequest
 from txraft.errors import WrongVersion
-from txraft.frontend import Host
 from txraft.parts import Database
+from txraft.parts.database.admin.operations import Sql
 from txraft.testing.world import server as simulated
 from txraft.typed.model.stores import fingerprinted
 
@@ -36,7 +36,7 @@ def write(world, text, name="s1"):
     async def at_once(work, _):
         return work(60)
 
-    sql, ended = sql_of(Host(world.node(name), world.cluster.clock), world.node(name)), []
+    sql, ended = Sql(Operations(world.node(name))), []
     sql._machine, sql._in_child = world.cluster.servers[name].machine, at_once
     Deferred.fromCoroutine(sql.write(text)).addBoth(ended.append)
     world.wait(lambda: ended)

@@ -14,10 +14,10 @@ from tests.support.nodes import Outcome
 from tests.support.seeds import seeds
 from txraft.client import within
 from txraft.client.calls import WIDE_S, Goodbye, Margin
+from txraft.client.embedded.direct import OwnPort
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.machine_extras import Unfinished
 from txraft.node.requests.admission import BUDGET_US
-from txraft.server.embedded.direct import OwnPort
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.wire import VERSION, Hello, encode
 from txraft.util.histogram import Histogram

@@ -14,10 +14,10 @@ import pytest
 from tests.support.http import Admin
 from tests.support.watched import Watched, scrape
 from txraft.admin.http.service import AdminSite, MetricsResource
-from txraft.admin.operations.coordination import Coordination
-from txraft.admin.operations.method_counts import MethodCounts
 from txraft.monitoring.metrics import Metrics
 from txraft.parts import Coordinator
+from txraft.parts.admin.overview import Overview
+from txraft.typed.admin.method_counts import MethodCounts
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.util.histogram import Histogram
 
@@ -37,7 +37,9 @@ def all_metrics():
     cluster.node(cluster.leader_id).meters.syncs = Histogram()
     cluster.node(cluster.leader_id).machine.metrics = lambda: {"accounts": 2, "transfers_total": 5}
     metrics = Metrics(cluster.operations[cluster.leader_id].health, lambda: 2e9)
-    metrics.registry.register(Coordination(SimpleNamespace(), TypedStateMachine(Coordinator)))
+    typed = SimpleNamespace(host=None, node=SimpleNamespace(machine=TypedStateMachine(Coordinator)))
+    typed.feature = lambda kind: kind(typed)
+    metrics.registry.register(Overview(typed))
     metrics.registry.register(MethodCounts(TypedStateMachine(Coordinator)))
     return metrics.render().decode()
 

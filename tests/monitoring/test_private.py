@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.support.http import Admin
-from txraft.admin.http.api import ROUTES
+from tests.support.http import ROUTES, Admin
 from txraft.core.change import Change
 from txraft.errors import StorageError, WrongVersion
 from txraft.frontend import Host, Reason

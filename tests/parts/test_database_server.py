@@ -26,8 +26,8 @@ from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.parts import Database, Locks
 from txraft.parts.database import engine
+from txraft.parts.database.machine_files import LOOK_S, HoldingForker, IndexCheck, MachineFiles
 from txraft.parts.database.pages import PAGE_BYTES
-from txraft.server.machine_files import LOOK_S, HoldingForker, IndexCheck, MachineFiles
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 

@@ -9,6 +9,7 @@ from twisted.python.failure import Failure
 from tests.support.simulated_clients import Network
 from txraft import Machine, command, query
 from txraft.client import stale
+from txraft.client.embedded.own_reads import OwnReads
 from txraft.errors import ChildFailed, DatabaseError, Quarantined, Stopped
 from txraft.frontend import Host
 from txraft.node.requests import slow_queries, tunnels
@@ -16,7 +17,6 @@ from txraft.node.requests.reads import Reads
 from txraft.node.requests.watches import MIN_SLOW_REST_S
 from txraft.parts import Database
 from txraft.parts.database import query_timer
-from txraft.server.embedded.own_reads import OwnReads
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import decode_outcome, encode_call
@@ -390,6 +390,6 @@ def test_a_begun_read_starts_again_on_another_state():
 
 def test_a_program_that_asks_its_own_server_in_one_turn_leaves_the_rest_to_the_port(world, monkeypatch):
     take_17_ms(world)
-    monkeypatch.setattr("txraft.server.embedded.own_reads.monotonic", world.node._clock.seconds)
+    monkeypatch.setattr("txraft.client.embedded.own_reads.monotonic", world.node._clock.seconds)
     own, request = OwnReads(world.node, ("", "")), encode_call(Reports.quick, (), {})
     assert 0 < sum(own.outcome(request, 60_000) is not None for _ in range(100)) < 4

@@ -14,6 +14,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import txraft
+from txraft import features
 
 ROOT = pathlib.Path(__file__).parents[2]
 
@@ -22,6 +23,10 @@ RULES = {
     "": "server.embedded.embedding typed user_code.loaded user_code.old_imports util.exports",
     "_proto": "",
     "util": "",
+    "util.home_loop": "errors",
+    "util.records": "util.fields",
+    "call_signatures": "errors features.Machine",
+    "features": "api client.embedded kv parts typed util.exports",
     "errors": "",
     "reason_codes": "",
     "user_code": "errors util.patches util.system",
@@ -42,19 +47,25 @@ RULES = {
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ core errors formats.sentences interfaces machine_extras reason_codes seams sessions util",
     "deploy": "core errors formats.sentences interfaces machine_extras node reason_codes seams sessions user_code util",
-    "deploy.switch.result_codec": "user_code.fingerprint user_code.ownership typed.values.records util.fields",
+    "deploy.switch.result_codec": "user_code.fingerprint user_code.ownership util.fields util.records",
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints util.system",
     "monitoring": "__version__ core deploy formats.sentences machine_extras reason_codes seams node util",
     "config_values": "errors net.addresses util.durations",
     "frontend": "config_values errors interfaces net.accounts net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
-    "client": "errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
+    "client": "call_signatures errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.durations util.exports "
-    "util.green util.real_time util.signals",
-    "typed": "core.levels errors formats.sentences source_check util.fields user_code interfaces machine_extras "
-    "util.development util.duplicates "
-    "util.decorators util.durations util.real_time util.replay util.signals util.tracebacks",
+    "util.green util.home_loop util.real_time util.signals",
+    "client.embedded": "client deploy.raft_node errors frontend net.addresses node typed.calls util",
+    "typed.admin.active_code": "admin.cli config core.log deploy.source_archive.archives errors sessions storage "
+    "typed user_code util.development",
+    "typed.admin": "admin config.plugins errors features machine_extras typed user_code util",
+    "typed.spelling": "core.log sessions.table typed",
+    "typed.startup": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed user_code",
+    "typed": "core.levels errors formats.sentences interfaces machine_extras source_check user_code util.decorators "
+    "util.development util.duplicates util.durations util.fields util.real_time util.records util.replay util.signals "
+    "util.tracebacks",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",
@@ -70,61 +81,49 @@ RULES = {
     "parts.database.values": "errors parts.database.revision_rules typed.calls.withheld typed.values util.fields",
     "parts.jobs": "Machine command helper query client.Remote core.levels errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
-    "typed.model.revisions typed.values.encoding typed.values.records util.fields util.signals",
+    "typed.model.revisions typed.values.encoding typed.values.records util.exports util.fields util.signals",
+    "parts.admin": "admin client errors machine_extras net.addresses parts typed",
+    "parts.database.admin": "admin config.plugins core errors machine_extras parts.database storage typed util",
+    "parts.database.machine_files": "deploy.raft_node errors machine_extras node reason_codes typed.model.stores util",
+    "parts.jobs.admin": "admin errors parts.admin typed",
+    "parts.locks.admin": "admin config.sources errors parts.admin typed",
     "kv": "errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
-    "config": "config_values core.machine_id errors frontend interfaces net.addresses typed user_code.libraries util",
+    "config": "config_values core.machine_id errors features frontend interfaces net.addresses user_code.libraries "
+    "util",
     "config.disk": "config.keys core.machine_id errors storage",
-    "admin": "__version__ config config_values core deploy errors formats.sentences frontend interfaces "
-    "kv.options machine_extras monitoring net node parts seams sessions storage typed util",
-    # These are front ends of the machine. Like a plugin, they don't see the node.
-    "admin.operations.application": "admin.answers admin.problems admin.operations.watching errors frontend interfaces "
-    "node.forking parts.database typed util.duplicates",
-    "admin.operations.coordination": "admin.answers admin.operations.watching admin.part_requests admin.problems "
-    "frontend interfaces parts typed",
-    "admin.operations.entries": "core interfaces kv.store.spelling sessions typed",
-    "admin.operations.method_counts": "admin.answers interfaces",
-    "admin.part_requests": "admin.answers admin.problems errors typed",
-    "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
+    "admin": "__version__ config config_values core deploy errors features formats.sentences frontend interfaces "
+    "machine_extras monitoring net node seams sessions storage util",
+    "admin.operations.entries": "core features machine_extras sessions",
     "admin.operations.watching": "frontend util.presence",
-    "admin.cli.active_code": "admin.cli config core.log deploy.source_archive.archives errors sessions storage typed "
-    "user_code util.development",
-    "admin.cli.copy_code": "admin.cli.active_code admin.cli.copy_imports admin.cli.mistakes config.plugins errors "
-    "user_code typed util.development util.working_directory",
-    "admin.cli.copy_imports": "typed.versions.migration user_code",
-    "admin.cli.client_port": "admin client errors net.addresses typed",
-    "server": "admin client config config_values core.quorum deploy errors frontend interfaces "
-    "machine_extras net node reason_codes storage typed user_code.ownership util",
+    "server": "admin call_signatures config config_values core.quorum deploy errors features frontend interfaces "
+    "machine_extras net node reason_codes storage user_code.ownership util",
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
     "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code "
     "interfaces deploy.rules deploy.texts server.plan "
-    "config_values machine_extras server.check_class server.check_restore sessions storage",
+    "config_values features machine_extras server.check_restore sessions storage",
     "server.check_restore": "config_values deploy errors interfaces node server storage user_code",
     "server.restore_child": "config.plugins config_values deploy errors interfaces node seams server.service user_code "
     "util",
     "server.secret_values": "config_values errors user_code.redaction",
-    "server.check_class": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed "
-    "user_code",
     "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
     "machine_extras node seams sessions storage.files storage.writer user_code util",
     "server.history": "admin.operations.entries config.keys core errors formats.sentences interfaces machine_extras "
     "node deploy server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",
-    "server.new_version": "config core.log errors server.check_class server.plan storage typed",
     "server.tap": "__version__ config config_values errors net.open_files server storage.writer util",
-    "server.assembly": "source_check.check admin api config config_values deploy errors user_code frontend interfaces "
-    "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
+    "server.assembly": "admin config config_values deploy errors features frontend interfaces machine_extras "
+    "monitoring net node reason_codes server source_check.check storage user_code util.development util.exiting",
     "dev": "source_check.check admin.cli admin.client admin.private_files config deploy.source_archive errors "
-    "config_values formats.sentences interfaces net.client_tls "
+    "config_values formats.sentences interfaces machine_extras net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.ports": "config config_values dev.cluster errors interfaces",
     "dev.carry_over": "core deploy.source_archive dev.channel errors formats.sentences parts server.history "
     "sessions storage typed util",
     "testing.memory": "source_check.check client core.levels errors node.settings parts sessions.results typed "
-    "machine_extras",
-    "testing": "source_check config.plugins config_values core deploy errors formats interfaces machine_extras net "
-    "node "
-    "seams storage typed user_code.launching util.exports util.tracebacks util.working_directory",
+    "machine_extras util.home_loop",
+    "testing": "config.plugins config_values core deploy errors features formats interfaces machine_extras net node "
+    "seams source_check storage typed user_code.launching util.exports util.tracebacks util.working_directory",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]
@@ -169,6 +168,11 @@ def is_within(name: str, package: str) -> bool:
 
 def is_in(name: str, packages: tuple[str, ...]) -> bool:
     return any(is_within(name, f"txraft.{package}") for package in packages)
+
+
+def is_of_service(name: str) -> bool:
+    """Whether a module must work without layer 4: those of the layers below it, and those beside the layers."""
+    return name.startswith("txraft.") and not is_in(name, (*LAYERS[3], *LAYERS[4], "features"))
 
 
 def imports_between(importers: tuple[str, ...], targets: tuple[str, ...]) -> list[str]:
@@ -239,10 +243,13 @@ class ImportTests(SynchronousTestCase):
 
     @pytest.mark.gate
     def test_the_packages_import_each_other_in_no_circle(self) -> None:
-        """Imports inside functions count, too. `txraft` itself only gathers names: each counts for its own package."""
+        """
+        Imports inside functions count, too. `txraft` itself only gathers names: each counts for its own package.
+        `features` is the deliberate way up, and imports nothing until a name is used.
+        """
         needs: dict[str, set[str]] = {}
         for name, tree, _ in modules():
-            if name.startswith("txraft."):
+            if name.startswith("txraft.") and name != "txraft.features":
                 used = {package_of(found) for found in imported(tree) if found.startswith("txraft.")}
                 needs.setdefault(package_of(name), set()).update(used - {package_of(name)})
         order = list(graphlib.TopologicalSorter(needs).static_order())
@@ -260,12 +267,46 @@ class ImportTests(SynchronousTestCase):
         self.assertEqual(imports_between(LAYERS[0], sum(LAYERS[1:], ())), [])
 
     @pytest.mark.gate
+    def test_the_service_imports_no_ready_made_machine(self) -> None:
+        """Nor do the modules beside the layers, except for `features`. A name such as `txraft.Machine` counts, too."""
+        found = [
+            f"{name}: {path}"
+            for name, tree, _ in modules()
+            if is_of_service(name)
+            for path in imported(tree)
+            if path.startswith("txraft.") and package_of(path) in LAYERS[3]
+        ]
+        self.assertEqual(found, [])
+
+    @pytest.mark.gate
+    def test_the_service_names_ready_made_machines_only_in_its_tables(self) -> None:
+        """A string counts, since it could be imported."""
+        found = {
+            name
+            for name, tree, _ in modules()
+            if is_of_service(name)
+            for each in ast.walk(tree)
+            if isinstance(each, ast.Constant) and isinstance(each.value, str) and is_in(each.value, LAYERS[3])
+        }
+        tables = {"txraft.admin.cli.raftctl", "txraft.user_code.old_imports"}
+        # These only compare the module of a stack frame or of a class.
+        self.assertEqual(found, tables | {"txraft.server.process.hangs", "txraft.admin.operations.entries"})
+
+    def test_each_name_of_a_feature_has_the_same_home_for_type_checkers(self) -> None:
+        declared = imported(ast.parse(pathlib.Path(features.__file__).read_text()))
+        listed = [f"{home}.{name}" for home, names in features._NAMES.items() for name in names.split()]
+        self.assertEqual(sorted(each for each in declared if is_in(each, LAYERS[3])), sorted(listed))
+
+    @pytest.mark.gate
     def test_no_other_layer_imports_the_tools_for_development(self) -> None:
         self.assertEqual(imports_between(sum(LAYERS[:-1], ()), LAYERS[-1]), [])
 
     @pytest.mark.gate
     def test_ports_reach_the_server_only_through_the_frontend(self) -> None:
-        self.assertEqual(imports_between(("api", "kv", "parts", "typed"), ("node", "deploy", "server")), [])
+        """What reads the source archives, and the services for a database's file, aren't ports."""
+        found = imports_between(("api", "kv", "parts", "typed"), ("node", "deploy", "server"))
+        others = "txraft.typed.startup.", "txraft.typed.admin.active_code:", "txraft.parts.database.machine_files:"
+        self.assertEqual([each for each in found if not each.startswith(others)], [])
 
     def test_monitoring_and_admin_read_the_node_only_through_its_inspector(self) -> None:
         """Beside the node's own interface, they only call the components that execute an operator's command."""
@@ -273,7 +314,7 @@ class ImportTests(SynchronousTestCase):
         found = {
             used
             for name, _, text in modules()
-            if is_in(name, ("monitoring", "admin"))
+            if is_in(name, ("monitoring",)) or "admin" in name.split(".")
             for used in re.findall(rf"(?<!txraft\.)\bnode\.((?:{components})\.\w+|_\w+)", text)
         }
         commands = {"migrations.retry", "replicas.check", "replicas.rebuild", "snapshots.hold"}
@@ -372,7 +413,7 @@ class SelfTests(SynchronousTestCase):
             ("txraft.kv.store.scripts", "def f():\n import txraft.kv.server", ["txraft.kv.server"]),
             ("txraft.kv.server.info", "import txraft.node.diagnosis.memory", ["txraft.node.diagnosis.memory"]),
             (
-                "txraft.admin.operations.coordination",
+                "txraft.parts.jobs.admin.operations",
                 "from txraft.node import RaftNode",
                 ["txraft.deploy.raft_node.RaftNode"],
             ),

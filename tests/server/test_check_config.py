@@ -12,8 +12,8 @@ from txraft import load_backup
 from txraft.admin.cli.raftctl import main
 from txraft.config.embedded import as_overrides
 from txraft.errors import ConfigError
+from txraft.server.assembly import check_new_version
 from txraft.server.check_config import check_fit
-from txraft.server.new_version import check_new_version
 from txraft.server.plan import make_plan
 from txraft.typed.plugin import TypedPlugin
 

@@ -9,11 +9,11 @@ from twisted.internet.defer import Deferred
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin
 from txraft.admin.cli import connection, raftctl
-from txraft.admin.cli.client_port import PortClient
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Asker
 from txraft.parts import Coordinator
+from txraft.parts.admin.client_port import PortClient
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.calls.wire import digest

@@ -15,14 +15,16 @@ from twisted.internet.interfaces import ISSLTransport
 from twisted.internet.testing import StringTransport
 from zope.interface import alsoProvides
 
+from txraft import features
 from txraft.admin.http import FILE_TYPE
-from txraft.admin.http.api import ROUTES, document, run_relayed
+from txraft.admin.http.api import all_routes, api_endpoints, document, run_relayed
 from txraft.admin.http.gate import Gate
-from txraft.admin.http.service import AdminResource, AdminSite
+from txraft.admin.http.service import AdminResource, AdminSite, service_endpoints
 from txraft.admin.operations.operations import Operations
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
+ROUTES = all_routes()
 DOCUMENT = document()
 
 
@@ -178,3 +180,7 @@ def follower_of(cluster: Cluster, leader: Admin, **options: Any) -> Admin:
 
 CHANGES = [route.path for route in ROUTES if route.method == "POST"]
 ORIGINAL_CHANGES = ["/append_log_entry", "/add_server", "/remove_server", "/leader_transfer"]
+
+
+def all_endpoints(operations):
+    return [*service_endpoints(operations), *api_endpoints(operations, features.routes())]

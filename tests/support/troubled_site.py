@@ -23,12 +23,12 @@ from tests.support.busy_site import BusySite, Mill, TimedReplica
 from txraft import query
 from txraft.client import stale
 from txraft.client.driver import Driver, Methods, decode_watch, result_of
+from txraft.client.embedded.direct import OwnPort
 from txraft.client.protocol import ClientSettings
 from txraft.core.change import Change
 from txraft.errors import OutcomeUnknown
 from txraft.parts import Jobs, Locks
 from txraft.parts.leases import RENEW_FRACTION, TRUSTED_FRACTION
-from txraft.server.embedded.direct import OwnPort
 from txraft.typed.calls.methods import encode_call
 
 TROUBLE_S = 14

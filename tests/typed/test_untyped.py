@@ -25,8 +25,8 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, query
 from txraft.client import stale
 from txraft.client.driver import result_of
+from txraft.client.embedded.direct import OwnPort
 from txraft.parts import Database, Jobs
-from txraft.server.embedded.direct import OwnPort
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import decode_outcome, encode_call, encode_result, signature_of, unmarked

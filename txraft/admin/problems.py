@@ -6,7 +6,6 @@ Each kind of exception has an error code for programs, an HTTP status, raftcore'
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any
 
@@ -371,19 +370,3 @@ def read_problem(status: int, error: dict[str, Any]) -> Problem:
     kind = attrs.evolve(KINDS_BY_CODE.get(error["code"], unknown), advice=str(error.get("advice", "")))
     facts = {name: value for name, value in error.items() if name not in ("code", "message", "advice")}
     return Problem(kind, str(error.get("message", "")), facts)
-
-
-def choose_parts(kind: str, paths: Sequence[str], part: str | None) -> list[str]:
-    """
-    Select from `paths`, the paths of all parts of class `kind`: only `part`, or all of them if `part` is None.
-
-    :raises BadRequest: `paths` is empty, or doesn't contain `part`.
-    """
-    if not paths:
-        raise BadRequest(
-            f"this cluster's state machine has no {kind.lower()}; use a cluster with state_machine=coordinator, or "
-            f"give your own machine a {kind} part"
-        )
-    if part is not None and part not in paths:
-        raise BadRequest(f"the state machine has no {kind} part {part!r}; use {' or '.join(map(repr, paths))}")
-    return [*paths] if part is None else [part]

@@ -13,7 +13,7 @@ import base64
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, NamedTuple, TypeGuard
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from txraft.api.answers import SLICE_S, Answer, Watch
@@ -44,9 +44,9 @@ _BROWSER_HEADERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
 _READING = (b"GET", b"HEAD")
 
 
-def can_serve(machine: object) -> TypeGuard[TypedStateMachine]:
-    """Return whether the HTTP API can serve this state machine. Only a typed machine has methods to expose."""
-    return isinstance(machine, TypedStateMachine)
+def answer_standbys(host: Host, machine: TypedStateMachine) -> None:
+    """Answer the HTTP calls that standbys forward, on a server that has no `api_port` itself."""
+    Api(host, machine, frozenset(), frozenset()).answer_standbys()
 
 
 def listen(

@@ -17,7 +17,7 @@ Clients of typed state machines.
 - `background`: the thread that renews a client's leases, so that the program is free to block.
 - `stale_queries`: `stale`, for queries that one server answers without asking the leader.
 - `deadlines`: `within`, for calls with their own timeout.
-- `signatures`: the overloads of the clients' methods, for type checkers.
+- `embedded`: the client through which a program calls its embedded server.
 
 A connection may break at any time. The client then retries each unanswered call, in the same session. So a stopping
 server simply drops its clients, and the protocol needs neither ordered replies nor a closing message.

@@ -12,16 +12,17 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
+from txraft.call_signatures import TIMEOUT_S, AnyClient, AsyncioClient, typed_like
 from txraft.client.blocking_connection import RECEIVE_BYTES
 from txraft.client.blocking_pool import BlockingPool
 from txraft.client.connection import SERVER_CLOSED
 from txraft.client.driver import Driver, Link, Methods, decode_watch, result_of, rotate_addresses
-from txraft.client.protocol import TIMEOUT_S, ClientSettings
+from txraft.client.protocol import ClientSettings
 from txraft.client.remote import LoopCaller, part_for
-from txraft.client.signatures import AnyClient, AsyncioClient, typed_like
-from txraft.client.threads import HomeLoop
+from txraft.client.threads import outcome_on
 from txraft.net.client_tls import Encryption, make_context
 from txraft.net.lookups import begin_lookup
+from txraft.util.home_loop import HomeLoop
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -159,7 +160,7 @@ class AsyncClient(Generic[M]):
         self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
     ) -> Awaitable[bytes | Exception]:
         assert self._driver is not None, "use the client in `async with`"
-        return self._home.outcome(self._driver, method, args, kwargs, seen, timeout_s)
+        return outcome_on(self._home, self._driver, method, args, kwargs, seen, timeout_s)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
         attempt = asyncio.ensure_future(_connect(link, host, port, self._tls))

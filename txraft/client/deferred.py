@@ -13,11 +13,11 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.python.threadable import isInIOThread
 
+from txraft.call_signatures import TIMEOUT_S, AnyClient, TwistedClient, typed_like
 from txraft.client.blocking_pool import BlockingPool
 from txraft.client.driver import Driver, Link, Start, decode_watch, result_of, rotate_addresses
-from txraft.client.protocol import TIMEOUT_S, ClientSettings
+from txraft.client.protocol import ClientSettings
 from txraft.client.remote import LoopCaller, part_for
-from txraft.client.signatures import AnyClient, TwistedClient, typed_like
 from txraft.net.tcp import host_endpoint, tune, why_lost, why_not_connected, write_now
 
 M = TypeVar("M")

@@ -26,8 +26,7 @@ from txraft.typed.model.machine import name_parts
 from txraft.typed.model.numbering import Numbering, marked
 from txraft.typed.model.parts import layout_of, original, why_shadowed
 from txraft.typed.values.generics import class_of
-
-FORKED = "this client or server belongs to the process that this one was forked from; create a new client here"
+from txraft.util.home_loop import FORKED
 
 OnOutcome = Callable[[bytes | Exception], None]
 Start = Callable[[ClientProtocol, float], int]
@@ -56,7 +55,7 @@ class Timer(Protocol):
 
 class OwnReads(Protocol):
     """
-    Answers stale queries directly from an embedded server. `txraft.server.embedded.own_reads` documents the members.
+    Answers stale queries directly from an embedded server. `txraft.client.embedded.own_reads` documents the members.
     """
 
     @property

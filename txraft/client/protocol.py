@@ -21,6 +21,7 @@ from math import inf
 import attrs
 import msgspec
 
+from txraft.call_signatures import TIMEOUT_S
 from txraft.client.call_table import CallTable
 from txraft.client.calls import COMMAND, QUERY, WATCH, Narrow
 from txraft.client.connection import ServerConnection
@@ -30,9 +31,6 @@ from txraft.client.silence import Patience
 from txraft.errors import ProtocolError
 from txraft.net.addresses import parse_address
 from txraft.typed.calls.wire import VERSION, Hello, encode
-
-TIMEOUT_S = 30.0
-"""How long a call may take, unless the user says otherwise."""
 
 
 def _absolute(directory: str | None) -> str | None:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
-from txraft.client.driver import FORKED, Driver, OnOutcome
-from txraft.errors import Stopped
-
-R = TypeVar("R")
+from txraft.client.driver import Driver, OnOutcome
+from txraft.util.home_loop import HomeLoop
 
 CallFromThread = Callable[[Callable[[], None]], object]
 Outcomes = SimpleQueue[bytes | Exception]
@@ -83,76 +80,28 @@ class ThreadCall:
             self._driver.give_up(self._id)
 
 
-class HomeLoop:
-    """Remembers the event loop and process in which it was created, so that other threads can run work on that loop."""
-
-    def __init__(self) -> None:
-        self.loop = asyncio.get_running_loop()
-        self._pid = os.getpid()
-
-    @property
-    def is_forked(self) -> bool:
-        """Whether the current process is a fork of the one that owns the loop."""
-        return self._pid != os.getpid()
-
-    async def run(self, work: Callable[..., Coroutine[Any, Any, R]], *arguments: Any) -> R:
-        """Run a coroutine function on the home loop, and await its result on the currently running loop."""
-        if asyncio.get_running_loop() is self.loop:
-            return await work(*arguments)
-        self.require_running()
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(*arguments), self.loop))
-
-    async def outcome(
-        self,
-        driver: Driver,
-        method: Callable[..., Any],
-        args: Any,
-        kwargs: Any,
-        seen: bytes | None = None,
-        timeout_s: float | None = None,
-    ) -> bytes | Exception:
-        """
-        Make a call with a driver on the home loop, and await its outcome on the currently running loop. See
-        `Driver.call`.
-        """
-        if asyncio.get_running_loop() is not self.loop:
-            self.require_running()
-            call = ThreadCall(driver, self.loop.call_soon_threadsafe, method, args, kwargs, seen, timeout_s)
-            return await call.outcome()
-        future: asyncio.Future[bytes | Exception] = asyncio.Future(loop=self.loop)
-        call_id = driver.call(method, args, kwargs, future.set_result, seen, timeout_s)
-        try:
-            return await future
-        except BaseException:
-            # The task was cancelled.
-            driver.give_up(call_id)
-            raise
-
-    def require_may_block(self) -> None:
-        """
-        Check that the current thread may block while it waits for the home loop.
-
-        :raises RuntimeError: this is the home loop's own thread. See also `require_running`.
-        """
-        require_other_thread(self.loop)
-        self.require_running()
-
-    def require_running(self) -> None:
-        """Raise `Stopped` if the home loop isn't running, or `RuntimeError` in a forked child."""
-        if self.is_forked:
-            raise RuntimeError(FORKED)
-        if not self.loop.is_running():
-            raise Stopped(
-                "this client or server has ended, or the event loop that entered it isn't running; call it inside of "
-                "its `with` or `async with`, while that loop runs"
-            )
-
-
-def require_other_thread(loop: asyncio.AbstractEventLoop | None) -> None:
-    """Raise `RuntimeError` if the current thread is running `loop`, because a blocking call would then deadlock."""
+async def outcome_on(
+    home: HomeLoop,
+    driver: Driver,
+    method: Callable[..., Any],
+    args: Any,
+    kwargs: Any,
+    seen: bytes | None = None,
+    timeout_s: float | None = None,
+) -> bytes | Exception:
+    """
+    Make a call with a driver on the home loop, and await its outcome on the currently running loop. See
+    `Driver.call`.
+    """
+    if asyncio.get_running_loop() is not home.loop:
+        home.require_running()
+        call = ThreadCall(driver, home.loop.call_soon_threadsafe, method, args, kwargs, seen, timeout_s)
+        return await call.outcome()
+    future: asyncio.Future[bytes | Exception] = asyncio.Future(loop=home.loop)
+    call_id = driver.call(method, args, kwargs, future.set_result, seen, timeout_s)
     try:
-        running = asyncio.get_running_loop()
-    except RuntimeError:
-        return
-    if running is loop:
-        raise RuntimeError("call_blocking would block the event loop for ever; in `async def`, use `await call`")
+        return await future
+    except BaseException:
+        # The task was cancelled.
+        driver.give_up(call_id)
+        raise

@@ -19,6 +19,7 @@ import twisted.plugins
 from twisted.plugin import getPlugins
 from zope.interface import implementer
 
+from txraft import features
 from txraft.config.keys import KEYS
 from txraft.config_values import (
     INTERFACE,
@@ -126,29 +127,15 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
     :param name: how error messages refer to `machine`.
     :raises ConfigError: `machine` is neither, or the class can't be served.
     """
-    if isinstance(typing.get_origin(machine) or machine, type):
-        from txraft.typed.model.machine import is_machine
-        from txraft.typed.plugin import TypedPlugin
-
-        if is_machine(machine):
-            return TypedPlugin(typing.cast(typing.Any, machine))
-        if isinstance(machine, type) and IStateMachinePlugin.implementedBy(machine):
-            raise ConfigError(f"{name} is a class, but a plugin is an instance; {_instantiate(machine)}, and name that")
+    if features.has_typed_classes() and features.is_machine(machine):
+        return features.TypedPlugin(typing.cast(typing.Any, machine))
+    if isinstance(machine, type) and IStateMachinePlugin.implementedBy(machine):
+        raise ConfigError(f"{name} is a class, but a plugin is an instance; {_instantiate(machine)}, and name that")
     if not IStateMachinePlugin.providedBy(machine):
         raise ConfigError(
             f"{name} is not a plugin; name a subclass of txraft.Machine, or an object that provides IStateMachinePlugin"
         )
     return machine
-
-
-def is_typed_state(first_chunk: bytes) -> bool:
-    """
-    Return whether a snapshot with this first chunk comes from a typed class. An embedding program may name that class
-    in its code instead of in raft.conf.
-    """
-    from txraft.typed.replica.chunks import is_typed_snapshot
-
-    return is_typed_snapshot(first_chunk)
 
 
 def id_of(plugin: IStateMachinePlugin) -> str:

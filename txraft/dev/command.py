@@ -28,12 +28,10 @@ from txraft.dev.reloading import ReloadingCluster
 from txraft.dev.terminal import Terminal
 from txraft.errors import ConfigError
 from txraft.interfaces import IStateMachinePlugin
+from txraft.machine_extras import ClassPlugin
 from txraft.net.client_tls import own_files
 from txraft.server.process import outlets
 from txraft.source_check.check import require_safe
-from txraft.typed.calls.methods import is_command
-from txraft.typed.plugin import TypedPlugin
-from txraft.typed.versions.schemas import methods_of
 from txraft.util.clock import use_monotonic_clock
 from txraft.util.working_directory import StartDirectory
 
@@ -120,7 +118,7 @@ def run(options: argparse.Namespace) -> int:
         servers = with_plugin_ports(planned, plugin, settings, options.shared_port)
         ports = _port_advice(plugin, servers[0])
         check_ports(servers)
-        if isinstance(plugin, TypedPlugin):
+        if isinstance(plugin, ClassPlugin):
             servers = with_api_ports(servers, settings)
         is_used = any(os.path.exists(server.config_path) for server in servers)
         write_configurations(options.dir, planned, options.machine, plugin, options.tls)
@@ -193,7 +191,7 @@ def find_checked(machine: str) -> IStateMachinePlugin:
             plugin = find_state_machine(machine)
     finally:
         del globalLogBeginner.beginLoggingTo
-    if isinstance(plugin, TypedPlugin):
+    if isinstance(plugin, ClassPlugin):
         require_safe(plugin.build({}))
     return plugin
 
@@ -212,7 +210,7 @@ def how_to_connect(
     """
     texts = []
     operator = f"raftctl members --server 127.0.0.1:{servers[0].http_port}"
-    if isinstance(plugin, TypedPlugin):
+    if isinstance(plugin, ClassPlugin):
         texts += [
             *how_to_call_over_http(plugin, servers, tls_dir),
             how_to_call(machine, plugin, servers, tls_dir, reloads),
@@ -232,7 +230,7 @@ def how_to_connect(
 
 
 def how_to_call(
-    machine: str, plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None, reloads: bool = False
+    machine: str, plugin: ClassPlugin, servers: Sequence[Server], tls_dir: str | None, reloads: bool = False
 ) -> str:
     """Return a text that shows how to call a typed machine."""
     if machine == "coordinator":
@@ -240,8 +238,7 @@ def how_to_call(
         then = "Or run a command under a lock, also in this directory: raftctl lock NAME -- COMMAND"
     else:
         module, _, name = machine.partition(":")
-        # The first command, or the first query if there is no command.
-        example = max(methods_of(plugin.machine), key=is_command).__name__
+        example = _method_names(plugin)[0]
         then = f"{'The' if reloads else 'With --reload, the'} servers restart after each change of {name}."
     addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers[:3])
     more = f", tls_dir={tls_dir!r}" if tls_dir is not None else ""
@@ -255,7 +252,7 @@ def how_to_call(
     )
 
 
-def how_to_call_over_http(plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None) -> list[str]:
+def how_to_call_over_http(plugin: ClassPlugin, servers: Sequence[Server], tls_dir: str | None) -> list[str]:
     """Return a list with one text that shows how to call the class over HTTP, or an empty list if `api_port` is off."""
     if "api_port" not in servers[0].ports:
         return []
@@ -263,10 +260,18 @@ def how_to_call_over_http(plugin: TypedPlugin, servers: Sequence[Server], tls_di
     if tls_dir is not None:
         certificate, key, authority = map(shlex.quote, own_files(tls_dir))
         url = f"--cacert {authority} --cert {certificate} --key {key} https://{url}"
-    own = [method for method in methods_of(plugin.machine) if "." not in method.__name__]
-    path = f"/call/{max(own, key=is_command).__name__} --json '{{...}}'" if own else "/openapi.json"
+    own = [name for name in _method_names(plugin) if "." not in name]
+    path = f"/call/{own[0]} --json '{{...}}'" if own else "/openapi.json"
     ports = ", ".join(str(server.ports["api_port"]) for server in servers)
     return [f"Call it over HTTP, on any of the ports {ports}. /openapi.json has the methods.\n\n    curl {url}{path}\n"]
+
+
+def _method_names(plugin: ClassPlugin) -> list[str]:
+    """Return the names of a typed class's methods, with the commands first, since they make the better examples."""
+    from txraft.typed.calls.methods import is_command
+    from txraft.typed.versions.schemas import methods_of
+
+    return [method.__name__ for method in sorted(methods_of(plugin.machine), key=is_command, reverse=True)]
 
 
 def handle_ctrl_c(reactor: Any, handle: Callable[[], None]) -> None:
@@ -308,7 +313,7 @@ def config_text(
     encryption = f"tls_dir=../certs/127.0.0.1:{server.rpc_port}\n" if encrypts else ""
     if encrypts and not clients_too:
         encryption += "accept_no_tls=yes\n"
-    port_key = "client_port" if isinstance(plugin, TypedPlugin) else f"{plugin.name}_port"
+    port_key = "client_port" if isinstance(plugin, ClassPlugin) else f"{plugin.name}_port"
     clients = f"{port_key}={server.client_port}\n" if _accepts(plugin, port_key) else ""
     members = ",".join(f"127.0.0.1:{member.rpc_port}" for member in servers)
     return (

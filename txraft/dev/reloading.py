@@ -17,7 +17,6 @@ import shutil
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from txraft.admin.cli.active_code import find_active_code
 from txraft.admin.client.asking import Answer
 from txraft.dev.channel import Carried, Step, write_files
 from txraft.dev.cluster import (
@@ -327,8 +326,10 @@ class ReloadingCluster(DevCluster):
     def _copy_active_code(self) -> None:
         """
         Create the rollback copy from the source archive in the data directory, since the last run may not have used
-        --reload.
+        --reload. This is only needed for a typed class, whose data has turned out not to fit.
         """
+        from txraft.typed.admin.active_code import find_active_code
+
         shutil.rmtree(self._old_copy, ignore_errors=True)
         with contextlib.suppress(ValueError, OSError, TxraftError):
             active = find_active_code(self._machine, self._processes[0].server.config_path)

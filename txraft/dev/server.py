@@ -12,7 +12,6 @@ import functools
 import importlib
 import json
 import os
-import pathlib
 import signal
 import sys
 import threading
@@ -26,26 +25,19 @@ from twisted.scripts import twistd
 
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.deploy.source_archive.collecting import codes_of, collect
-from txraft.dev.carry_over.classless import read_classless
 from txraft.dev.channel import Carried, Channel, Message, Step, write_files
 from txraft.dev.prompt import Prompt
 from txraft.dev.watching import ImportWatch
 from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachine
-from txraft.server.assembly import build_machine, make_server, read_code
+from txraft.machine_extras import ClassPlugin
+from txraft.server.assembly import build_machine, check_new_version, make_server, read_code
 from txraft.server.check_config import check_fit
-from txraft.server.new_version import check_new_version
 from txraft.server.plan import Plan, make_plan
 from txraft.server.process import debugger
 from txraft.server.process.user_logging import adopt_logging
 from txraft.source_check.check import require_safe
 from txraft.storage.stopped import Paths
-from txraft.typed.model.machine import make
-from txraft.typed.model.parts import state_of
-from txraft.typed.plugin import TypedPlugin
-from txraft.typed.snapshots.image import image_of
-from txraft.typed.versions.advice import UnfitClass
-from txraft.typed.versions.migration import version_of
 from txraft.user_code.dependencies import Source, is_secret
 from txraft.user_code.ownership import TXRAFT_DIRECTORY
 from txraft.util import breakpoints, development
@@ -55,7 +47,6 @@ if TYPE_CHECKING:
     from txraft.dev.carry_over.cluster import CarryOver
 
 SLOW_IMPORT_S = 5.0
-_INITIAL = ".initial-state"
 
 
 def main() -> None:
@@ -137,10 +128,13 @@ def _load(
         identity = f"{codes[0].fingerprint} {sorted(codes[0].dependencies.items())}"
         if copy_to:
             _copy(source, copy_to)
-    if not isinstance(plan.plugin, TypedPlugin):
+    if not isinstance(plan.plugin, ClassPlugin):
         return identity, 0, need
+    from txraft.dev.carry_over.initial import save_initial_state
+    from txraft.typed.versions.migration import version_of
+
     if copy_to:
-        _save_initial_state(plan.plugin.machine, copy_to)
+        save_initial_state(plan.plugin.machine, copy_to)
     return identity, version_of(plan.plugin.machine), need
 
 
@@ -163,16 +157,12 @@ def _deployment_requirement(plan: Plan, built: IStateMachine) -> str:
         check_fit(plan, built)
         check_new_version(plan)
     except ConfigError as error:
+        # Only a typed class raises this error.
+        from txraft.typed.versions.advice import UnfitClass
+
         cause = error.__context__
         return f"{cause.need}; see {cause.link}" if isinstance(cause, UnfitClass) else f"a correction: {cause}"
     return ""
-
-
-def _save_initial_state(machine: Any, directory: str) -> None:
-    """Save the class's initial state, so that a later conversion can tell which attributes no command has changed."""
-    with contextlib.suppress(OSError, ValueError):
-        chunks = image_of(machine).write(state_of(make(machine), machine))
-        pathlib.Path(directory, _INITIAL).write_bytes(b"".join(chunks))
 
 
 def _carry_over(options: Any, configs: list[str], last_copy: str) -> CarryOver:
@@ -184,10 +174,9 @@ def _carry_over(options: Any, configs: list[str], last_copy: str) -> CarryOver:
     """
     # Most reloads don't need these modules.
     from txraft.dev.carry_over.cluster import CarryOver
+    from txraft.dev.carry_over.initial import read_initial_state
 
-    plugin, initial = options.plan.plugin, {}
-    with contextlib.suppress(OSError, ValueError):
-        initial = read_classless([pathlib.Path(last_copy, _INITIAL).read_bytes()])
+    plugin, initial = options.plan.plugin, read_initial_state(last_copy)
     found = [make_plan(path, options.overrides, plugin).config for path in configs]
     paths = [Paths(each.data_dir, each.log_file, each.core_map_file, each.snapshot_dir) for each in found]
     return CarryOver(plugin.machine, id_of(plugin), paths, initial, os.path.dirname(os.path.dirname(configs[0])))

@@ -19,9 +19,8 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.internet.threads import deferToThreadPool
 
-from txraft import reason_codes
-from txraft.admin.operations.application import CHILD_SILENCE_S
-from txraft.admin.operations.operations import Operations
+from txraft import features, reason_codes
+from txraft.admin.operations.operations import CHILD_SILENCE_S, Operations
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.private_files import read_private, read_token
 from txraft.config import report
@@ -36,7 +35,7 @@ from txraft.errors import CannotStart, ConfigError, WrongVersion
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.frontend.port import tls_of
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
-from txraft.machine_extras import ClassPlugin, extras_of
+from txraft.machine_extras import ClassPlugin, extras_of, is_typed
 from txraft.monitoring.monitor import Monitor
 from txraft.monitoring.timers import timer_reasons
 from txraft.net.addresses import format_address, is_ip_address, is_loopback, parse_address
@@ -54,7 +53,6 @@ from txraft.node.settings import DEFAULT_REPLAY_MS, NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
 from txraft.server.full_ports import FullPorts, open_files_warnings
 from txraft.server.history.service import HistoryService, make_history
-from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import FOR_OPERATORS, FOR_SERVERS, PlainPorts
 from txraft.server.plan import Plan, slow_checksums
 from txraft.server.port_keys import interface_key, port_key
@@ -174,15 +172,12 @@ def _node_services(
     plan: Plan, machine: IStateMachine, operations: Operations, history: History, reactor: Any
 ) -> list[Service]:
     """Return the node's service, along with those for its history, its machine's database files and source archives."""
-    files, node = files_of(machine), operations.node
+    node = operations.node
     earlier = HistoryService(reactor, plan, node, history)
     operations.archive, operations.earlier, node.purger.erase_history = history.archive, earlier, earlier.purge
     service: Any = node
-    if files:
-        service = MachineFiles(files, plan.config.data_dir, node, reactor)
-        forker = HoldingForker(reactor, CHILD_SILENCE_S, files) if can_fork() else None
-        (check := IndexCheck(reactor, files, forker)).setServiceParent(service)
-        node.checks.append(check.reasons)
+    if extras_of(machine).txraft_files is not None:
+        service = features.database_service(node, plan.config.data_dir, reactor, CHILD_SILENCE_S)
     if not (extras_of(machine).code or code_of(type(machine))):
         return [service, earlier]
     # Imported only if needed: txraft's built-in machines have no source to archive.
@@ -247,24 +242,19 @@ def _check_code(plan: Plan, machine: IStateMachine) -> list[str]:
 
 
 def check_new_version(plan: Plan) -> list[str]:
-    """Call `new_version.check_new_version`, which is imported only if the server has a typed class."""
-    if not isinstance(plan.plugin, ClassPlugin):
-        return []
-    from txraft.server import new_version
-
-    return new_version.check_new_version(plan)
+    """Check a typed class whose version may be new, and return the warnings. :raises ConfigError: it doesn't fit."""
+    plugin = plan.plugin
+    return features.check_new_version(plugin.machine, plan.config) if isinstance(plugin, ClassPlugin) else []
 
 
 def _update_advice(error: Exception, plan: Plan) -> None:
     """
-    Update the advice in a `WrongVersion` failure; see `new_version.update_advice`.
+    Update the advice in a `WrongVersion` failure; see `features.update_advice`.
 
     This callback must run before those that display the failure.
     """
     if isinstance(error, WrongVersion) and isinstance(plan.plugin, ClassPlugin):
-        from txraft.server.new_version import update_advice
-
-        update_advice(error, plan)
+        features.update_advice(error, plan.plugin.machine, plan.config)
 
 
 def with_collector(server: Server, config: Config, reactor: Any, by_default: bool) -> Sequence[Part]:
@@ -465,25 +455,22 @@ def make_front_end(
     return (service, *ports[0]) if ports else (service, key, None)
 
 
-def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) -> None:
+def add_api_port(host: Host, machine: Any, config: Config, name: str) -> None:
     """
     Serve the machine's HTTP API on `host` if `api_port` is set. Otherwise, only answer API calls from standbys.
 
     :raises ConfigError: the machine isn't a typed class, or doesn't have one of `api_parts`.
     """
-    # The key-value store loads none of these modules.
-    if config.api_port is None and extras_of(machine).running_class is None:
-        return
-    from txraft.api.port import Api, can_serve, listen
-
     if config.api_port is None:
-        if can_serve(machine):
-            Api(host, machine, frozenset(), frozenset()).answer_standbys()
-    elif can_serve(machine):
+        if is_typed(machine):
+            features.answer_standbys(host, machine)
+    elif is_typed(machine):
         from txraft.admin.http.service import host_names
 
-        names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
-        listen(host, machine, config.rpc_bind_ip, config.api_port, config.api_parts or (), names | {config.interface})
+        names = host_names(config.server_id, config.admin_address).union(
+            config.http_host_names or (), [config.interface]
+        )
+        features.listen(host, machine, config.rpc_bind_ip, config.api_port, config.api_parts or (), names)
         host.ports[-1].key = "api_port"
     elif name != "api":
         # A plugin of that name has its own key api_port.
@@ -667,8 +654,9 @@ def make_node(
         WriterThread(reactor, max_wait_s=max_wait_s),
         WriterThread(reactor, "txraft-snapshots"),
     )
-    silence_s, files = config.snapshot_child_timeout / 1000, files_of(machine)
-    forker = Forker(reactor, silence_s) if files is None else HoldingForker(reactor, silence_s, files)
+    silence_s = config.snapshot_child_timeout / 1000
+    files: Any = extras_of(machine).txraft_files
+    forker = Forker(reactor, silence_s) if files is None else features.HoldingForker(reactor, silence_s, files)
     needs = StartNeeds(config.log_keep_entries, ends_timed_snapshot)
     guard = DirectoryGuard(paths_of(config))
     store = make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs, guard=guard)

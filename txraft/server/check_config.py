@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
+from txraft import features
 from txraft.config.keys import Config
 from txraft.config.plugins import counted_values
 from txraft.config_values import plain_key, service_keys_of
@@ -45,10 +46,7 @@ def check_fit(plan: Plan, machine: IStateMachine, tries_restore: bool = False) -
         data, table = _read(config)
         active = table.code
         if isinstance(plugin, ClassPlugin):
-            # Only a typed machine needs `txraft.typed`.
-            from txraft.server.check_class import check_class
-
-            code, wrong_copy, on_version = check_class(plugin.machine, config, data, active)
+            code, wrong_copy, on_version = features.check_class(plugin.machine, config, data, active)
     except (StorageError, ValueError) as error:
         return [f"warning: the code wasn't checked against the data in {config.data_dir}: {error}"]
     if wrong_copy:

@@ -1,21 +1,24 @@
-"""Formats the log entries of a typed machine as untruncated, human-readable text for `raftctl log`."""
+"""Formats the log entries of a typed machine as human-readable text, for `raftctl log` and the admin port."""
 
 from __future__ import annotations
 
 import itertools
 import re
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 from msgspec import inspect as kinds
 
+from txraft.core.log import EntryKind
+from txraft.sessions.table import SessionPack, decode_entry
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
 from txraft.typed.json.description import describe_machine
-from txraft.typed.json.json_calls import read_call
+from txraft.typed.json.json_calls import read_call, show_call, show_pack
 from txraft.typed.json.json_forms import DICTS, RECORDS, alternatives, is_array
-from txraft.typed.json.json_values import dumps, readable
+from txraft.typed.json.json_values import dumps, printable, readable
 from txraft.typed.versions.schemas import upgrades
 from txraft.typed.versions.scripts import script_in
 
@@ -26,6 +29,34 @@ _HIDEABLE = frozenset({str, bytes, list, dict})
 
 _Candidate = tuple[str, kinds.Type | None]
 """A possible field name and type of a value. A value inside a union type has several candidates."""
+
+
+def call_in(kind: EntryKind, data: bytes) -> str | None:
+    """Format the call in an entry, such as `deposit("ann", 20)`, without the class. None if it has no such call."""
+    if kind is EntryKind.COMMAND and data.startswith(SCRIPT):
+        try:
+            data = REPAIR + str(script_in(data)).encode()
+        except (ValueError, RecursionError):
+            return None
+    if kind is EntryKind.COMMAND and data.startswith(REPAIR):
+        sql = data[len(REPAIR) :][:1000].decode(errors="replace")
+        return f"raftctl sql --write {printable(dumps(sql).decode())}{'...' * (len(data) > len(REPAIR) + 1000)}"
+    if kind is EntryKind.SESSION:
+        try:
+            return show_call(getattr(decode_entry(data), "command", b""))
+        except ValueError:
+            return None
+    return show_call(data) if kind is EntryKind.COMMAND else None
+
+
+def packed_calls(kind: EntryKind, data: bytes) -> list[str]:
+    """
+    Return the calls in a pack entry as text, such as `deposit("ann", 20)`. Return an empty list for any other entry.
+    """
+    with suppress(ValueError):
+        if kind is EntryKind.SESSION and isinstance(entry := decode_entry(data), SessionPack):
+            return show_pack(entry.command)
+    return []
 
 
 class Spelling:

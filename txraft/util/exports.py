@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 
-def export_on_demand(package: str, homes: Mapping[str, str], as_if_imported: bool = True) -> None:
+def export_on_demand(
+    package: str, homes: Mapping[str, str], as_if_imported: bool = True, together: Collection[str] = ()
+) -> None:
     """
     Make the names in `homes`, and all submodules, lazily imported attributes of `package`.
 
@@ -18,13 +20,15 @@ def export_on_demand(package: str, homes: Mapping[str, str], as_if_imported: boo
     :param as_if_imported: whether `dir(package)` and a submodule access such as `txraft.testing.world.cluster` load all
         of `homes`. Tools such as freezegun call `dir` on every module, so pass False if that could import unwanted
         libraries.
+    :param together: modules of `homes` whose names all become attributes at the first use of any of them.
     """
     space = vars(sys.modules[package])
     home_of = {name: home for home, names in homes.items() for name in names.split()}
 
     def find(name: str) -> object:
         if name in home_of:
-            space[name] = getattr(importlib.import_module(home_of[name]), name)
+            group = [each for each in home_of if home_of[each] in together] if home_of[name] in together else [name]
+            space.update({each: getattr(importlib.import_module(home_of[each]), each) for each in group})
             return space[name]
         if name.isidentifier() and not name.startswith("__") and _import_if_present(path := f"{package}.{name}"):
             if as_if_imported:

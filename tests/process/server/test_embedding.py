@@ -421,7 +421,7 @@ def test_a_blocking_call_of_the_service_uses_its_own_call_and_ends_with_it(tmp_p
         loop = asyncio.get_running_loop()
         server = Doubling(*configure(tmp_path), Bank, reactor := LoopReactor(loop))
         server.startService()
-        monkeypatch.setattr("txraft.server.embedded.embedding.is_other_thread", lambda _: True)
+        monkeypatch.setattr("txraft.client.embedded.own_client.is_other_thread", lambda _: True)
         try:
             assert await asyncio.to_thread(server.call_blocking, Bank.deposit, "ann", 10) == 20
             # A reactor that ends before it begins the call.

@@ -30,7 +30,8 @@ automat lupa prometheus_client treq shtab twisted.conch twisted.web.client
 txraft.admin.manhole txraft.client txraft.dev txraft.net.tls txraft.parts txraft.testing
 """
 NEEDLESS_FOR_KV = f"{NEEDLESS} txraft.typed"
-NEEDLESS_FOR_PLUGIN = f"{NEEDLESS} txraft.kv.server txraft.kv.store.machine txraft.typed.model txraft.typed.calls"
+NEEDLESS_FOR_PLUGIN = f"{NEEDLESS} txraft.api txraft.kv.server txraft.kv.store.machine txraft.typed"
+MODEL = "txraft.client txraft.parts.jobs.state txraft.parts.locks.state txraft.typed.model.machine"
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -108,8 +109,15 @@ def test_the_server_of_a_plugin_loads_no_other_machine_even_for_an_operator(tmp_
         loaded = modules_of_server(server, tmp_path)
         assert ask(port, "4711") == "4711"
         assert '"4711"' in answer("/v1/log?payloads=true")
-        assert "has no jobs" in answer("/v1/jobs/retry", {"ids": [1]})
         assert ours(modules_of_server(server, tmp_path)) == ours(loaded)
+        # The routes of a typed class exist on every server, but their answers need nothing else of it.
+        assert "has no jobs" in answer("/v1/jobs/retry", {"ids": [1]})
+        assert "has no Database" in answer("/v1/sql", {"sql": "SELECT 1"})
+        assert "is not a txraft.Machine" in answer("/v1/call", {"method": "add"})
+        assert "/v1/locks/once" in answer("/v1/openapi.json")
+        added = ours(modules_of_server(server, tmp_path)) - ours(loaded)
+    packages = {"txraft.typed", "txraft.parts", *(f"txraft.parts.{name}" for name in ("database", "jobs", "locks"))}
+    assert {name for name in added if ".admin" not in name} == packages
     check(loaded, NEEDLESS_FOR_PLUGIN)
 
 
@@ -135,6 +143,18 @@ def test_raftctl_status_loads_no_server(tmp_path):
         wait_until(lambda: "OK" in ask(port, "SET colour red"), "a write")
         loaded = modules_after("from txraft.admin.cli.raftctl import main; sys.exit(main())", tmp_path, "status")
     check(loaded, "msgspec txraft.core.messages txraft.interfaces txraft.node txraft.storage txraft.typed")
+
+
+@pytest.mark.parametrize("command", ["jobs", "lock", "sql"])
+def test_the_command_for_a_part_loads_neither_that_part_nor_a_server(command, tmp_path):
+    program = f"from txraft.admin.cli.raftctl import make_parser; make_parser([{command!r}])"
+    check(modules_after(program, tmp_path), f"{MODEL} txraft.node txraft.storage")
+
+
+def test_the_first_part_that_a_program_names_loads_all_others(tmp_path):
+    """A command that names a further part must not import anything."""
+    program = "import txraft.parts; txraft.parts.Database; assert {'Jobs', 'Slot'} <= {*dir(txraft.parts)}"
+    check(modules_after(program, tmp_path), "txraft.client txraft.parts.jobs.working")
 
 
 def test_in_memory_loads_neither_the_simulator_nor_a_server(tmp_path):

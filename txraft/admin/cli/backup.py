@@ -18,6 +18,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from txraft import features
 from txraft.admin import tables
 from txraft.admin.cli import connection
 from txraft.admin.cli.backup_before import download_before
@@ -32,7 +33,7 @@ from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.problems import NotSaved
 from txraft.config.embedded import as_overrides
 from txraft.config.keys import Config, cluster_id_of
-from txraft.config.plugins import find_state_machine, id_of, is_typed_state
+from txraft.config.plugins import find_state_machine, id_of
 from txraft.config.reading import load_config, parse_config
 from txraft.config.sources import FILE_VARIABLE, default_file
 from txraft.config_values import build_with
@@ -403,8 +404,9 @@ def restore_backup(
 
 
 def _is_typed(path: str) -> bool:
+    """Return whether a backup is that of a typed class, which an embedding program may name only in its code."""
     with _opened(path) as reader:
-        return is_typed_state(reader.next_chunk() or b"")
+        return features.is_installed() and features.is_typed_snapshot(reader.next_chunk() or b"")
 
 
 def _check_state(path: str, machine: IStateMachine | None) -> None:

@@ -21,8 +21,7 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from txraft.admin.cli.offline import packed_calls
-from txraft.admin.operations.entries import call_in, without_secrets
+from txraft.admin.operations.entries import call_in, packed_calls, without_secrets
 from txraft.core.log import EntryKind, EntryRun
 from txraft.deploy.replay.checksums import Checkpoints
 from txraft.deploy.tracked_state import TrackedState

@@ -8,6 +8,7 @@ import pathlib
 import shlex
 from collections.abc import Callable, Sequence
 
+from txraft import features
 from txraft.admin.cli import certs
 from txraft.admin.cli.init_settings import Others, bind_ip_of, read_settings, unknown_names
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
@@ -15,7 +16,6 @@ from txraft.config.keys import KEYS, REPLAY_HINT
 from txraft.config.sources import DEFAULT_FILE
 from txraft.config_values import unwrap
 from txraft.errors import ConfigError
-from txraft.kv.options import OPTIONS
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 
 Address = tuple[str, int]
@@ -201,7 +201,7 @@ def _server_text(options: argparse.Namespace, server: Address, members: Sequence
     bind_ip, others = bind_ip_of(host), Others(_files_in(home))
     is_typed = ":" in options.state_machine or options.state_machine == "coordinator"
     needed = ["http_server_port", *(["kv_port"] if options.state_machine == "kv" else ["client_port"] * is_typed)]
-    ports = {key: str((KEYS | OPTIONS)[key].default) for key in needed}
+    ports = {key: str((KEYS | features.OPTIONS)[key].default) for key in needed}
     if options.metrics_port:
         others.shared["metrics_port"] = options.metrics_port
     if options.auto_join:

@@ -6,15 +6,15 @@ import functools
 import pathlib
 from collections.abc import Iterator, Sequence
 
+from txraft import features
 from txraft.config.keys import KEYS
 from txraft.config.sources import from_file
 from txraft.config_values import ADDRESS_LIST, PATH, TEXT, YES_NO, plain_key, unwrap
 from txraft.errors import ConfigError
-from txraft.kv.options import OPTIONS
 from txraft.net.addresses import format_address, is_ip_address, parse_address, wildcard_for
 from txraft.util.text import decode
 
-_KNOWN = KEYS | OPTIONS
+_KNOWN = KEYS | features.OPTIONS
 
 _OWN = ("servers", "interface", "rpc_port", "server_id", "kv_address")
 """The keys that identify an individual server, and so are never inherited."""

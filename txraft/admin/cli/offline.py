@@ -8,11 +8,12 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 
+from txraft import features
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.screen import ProgressLine
-from txraft.admin.operations.entries import call_in, without_secrets
+from txraft.admin.operations.entries import call_in, packed_calls, without_secrets
 from txraft.admin.tables import printable
 from txraft.config.keys import KEYS
 from txraft.config.reading import load_config
@@ -21,10 +22,8 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import StorageError
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import decode
-from txraft.sessions.table import SessionPack, decode_entry
 from txraft.storage.files import IFileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedLog, StoppedServer
-from txraft.typed.json.json_calls import show_pack, show_time
 from txraft.util.system import IS_WINDOWS, needs_wsl
 
 _KEYS = {"log_file": "the log", "core_map_file": "the state file", "snapshot_dir": "the snapshots"}
@@ -164,16 +163,6 @@ def preface(found: StoppedLog) -> Iterator[str]:
         yield f"incomplete record of {found.torn_bytes} bytes after the last entry; the next start removes it"
 
 
-def packed_calls(kind: EntryKind, data: bytes) -> list[str]:
-    """
-    Return the calls in a pack entry as text, such as `deposit("ann", 20)`. Return an empty list for any other entry.
-    """
-    with suppress(ValueError):
-        if kind is EntryKind.SESSION and isinstance(entry := decode_entry(data), SessionPack):
-            return show_pack(entry.command)
-    return []
-
-
 def lines(run: EntryRun, first: int, last: int, as_json: bool) -> Iterator[str]:
     """
     Yield a printable line for each entry of `run` from index `first` to `last`, inclusive.
@@ -191,7 +180,7 @@ def lines(run: EntryRun, first: int, last: int, as_json: bool) -> Iterator[str]:
             yield json.dumps({**entry, "data": base64.b64encode(data).decode(), **shown})
         elif call:
             for each in packed or [call]:
-                yield f"{index} term {run.term} {kind} {each} at {show_time(run.time_ms)}"
+                yield f"{index} term {run.term} {kind} {each} at {features.show_time(run.time_ms)}"
         elif run.kind is EntryKind.CHECK and isinstance(code := decode(data), Activate):
             what = f"activate code {printable(code.fingerprint)} from entry {code.first_index}"
             yield f"{index} term {run.term} {kind} {what}"

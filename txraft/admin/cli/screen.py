@@ -128,14 +128,16 @@ class Screen:
         self.progress.end()
         print(tables.printable(text), file=self._out, flush=True)
 
-    def json_text(self, text: str) -> None:
-        """Print JSON text of any length, escaping characters that are unprintable or that stdout can't encode."""
-        from txraft.typed.json.json_values import printable
+    def long_line(self, text: str, escape: Callable[[str, bool], str]) -> None:
+        """
+        Print a text of any length to stdout, in pieces.
 
+        :param escape: makes a piece safe to print. Its second argument is true if stdout can only encode ASCII.
+        """
         self.progress.end()
         is_ascii = (self._out.encoding or "utf-8").lower().replace("-", "") != "utf8"
         for start in range(0, len(text), PIECE_CHARACTERS):
-            self._out.write(printable(text[start : start + PIECE_CHARACTERS], "\n", is_ascii))
+            self._out.write(escape(text[start : start + PIECE_CHARACTERS], is_ascii))
         print(file=self._out, flush=True)
 
     def say(self, sentence: str) -> None:

@@ -1,7 +1,8 @@
 """
 The HTTP admin port. Start reading at `service`.
 
-`api` has the routes under `/v1`, `schema` has their types, and `page` serves the dashboard.
+`api` has the routes under `/v1`, `schema` has their types, and `page` serves the dashboard. A feature declares its own
+routes with `route`.
 """
 
 FILE_TYPE = "application/octet-stream"
@@ -27,7 +28,7 @@ RELAYED = RELAYED_READS | {
 }
 """
 All routes that the leader executes on behalf of another member. A test compares both sets with the column `relay` of
-`api.ROUTES`, which raftctl doesn't import, so that it starts quickly.
+the routes, which raftctl doesn't import, so that it starts quickly.
 
 The routes for the machine's data are relayed only by a server that can't serve results itself, such as a standby.
 """

@@ -1,8 +1,8 @@
 """
 The JSON API under `/v1`.
 
-`ROUTES` is the table of everything that the API can do. It determines which requests are valid, how they are executed,
-and the content of the OpenAPI document.
+`ROUTES` is the table of what the API can do for any state machine, and `all_routes` adds the routes of the features.
+They determine which requests are valid, how they are executed, and the content of the OpenAPI document.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Callable
-from enum import Enum, auto
+import sys
+from collections.abc import Iterable
 from typing import Any, is_typeddict
 
-import attrs
 import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.http import Request
 
+from txraft import features
 from txraft.admin import answers
 from txraft.admin.http import CLUSTER_HEADER, FILE_TYPE, FREQUENT, schema
 from txraft.admin.http.endpoints import (
@@ -40,6 +40,7 @@ from txraft.admin.http.endpoints import (
     read_query,
     take_flag,
 )
+from txraft.admin.http.route import ANYWHERE, Relay, Route
 from txraft.admin.operations.operations import Operations, as_answer
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.problems import KINDS_BY_CODE, CallUnknown, Forbidden, NotFound, WrongServer
@@ -49,48 +50,7 @@ from txraft.monitoring.health import ClusterHealth
 from txraft.node.reason import hide, private_in_failure
 from txraft.node.snapshots.keeper import HeldSnapshot
 
-Handle = Callable[[Operations, dict[str, Any]], Any]
-
 _log = Logger()
-
-
-class Relay(Enum):
-    """How a server passes a request with `relay=true` to the leader. `http.RELAYED` repeats this for raftctl."""
-
-    NEVER = auto()
-    """The request is about the server that receives it."""
-    READ = auto()
-    """The leader executes it. It changes nothing, so a lost response is an ordinary refusal."""
-    WRITE = auto()
-    """The leader executes it. After a lost response, the outcome is unknown."""
-    BACKUP = auto()
-    """The server makes the backup itself, once it has applied all that the leader has acknowledged."""
-
-
-@attrs.frozen
-class Route:
-    """
-    One operation of the JSON API: its path, its request and response types, and its handler.
-
-    `handle` receives the validated query parameters and body fields, and returns a value or a Deferred of one.
-    `respond` turns that value into a response. `answer` is the value's type in `txraft.admin.answers`, or None if the
-    response is a file. `body` and `parameters` are types from `txraft.admin.http.schema`. The method is GET if `body`
-    is None, and otherwise POST.
-    """
-
-    path: str
-    name: str
-    relay: Relay
-    summary: str
-    answer: type | None
-    handle: Handle
-    body: type[schema.Fields] | None = None
-    parameters: type[schema.Fields] = schema.Fields
-    respond: Callable[[Any], AnyResponse] = json_response
-
-    @property
-    def method(self) -> str:
-        return "GET" if self.body is None else "POST"
 
 
 def _members(operations: Operations, _: dict[str, Any]) -> object:
@@ -121,7 +81,6 @@ _CHANGE = (
     " The response comes when the change is committed or has failed. If nothing needs to change, it is a success. Only "
     "the leader can do this; another server answers not_leader."
 )
-_ANYWHERE = " Any server can do this, and the request may be repeated."
 
 ROUTES = (
     Route(
@@ -177,7 +136,7 @@ ROUTES = (
         "/v1/log/search",
         "search_log",
         Relay.NEVER,
-        "Return a page of the committed calls in this server's history and log, with their arguments." + _ANYWHERE,
+        "Return a page of the committed calls in this server's history and log, with their arguments." + ANYWHERE,
         answers.FoundLines,
         lambda ops, body: ops.log_search.page(ops.archive, **body),
         schema.LogSearch,
@@ -373,224 +332,28 @@ ROUTES = (
         lambda ops, body: ops.remove_user(**body),
         schema.RemoveUser,
     ),
-    Route(
-        "/v1/methods",
-        "methods",
-        Relay.READ,
-        "List the commands and queries of a typed class's active version." + _ANYWHERE,
-        answers.Methods,
-        lambda ops, _: ops.application.methods(),
-        schema.Fields,
-    ),
-    Route(
-        "/v1/call",
-        "call",
-        Relay.WRITE,
-        "Run a command or a query of a typed class. Any server can do this. A command runs at most once; after "
-        "outcome_unknown or without a response, a repeated request may run it again.",
-        answers.Called,
-        lambda ops, body: ops.application.call(**body),
-        schema.Call,
-    ),
-    Route(
-        "/v1/watch",
-        "watch",
-        Relay.READ,
-        "Return the result of a query when it differs from the one that the caller has seen." + _ANYWHERE,
-        answers.Watched,
-        lambda ops, body: ops.application.watch(**body),
-        schema.Watch,
-    ),
-    Route(
-        "/v1/state",
-        "state",
-        Relay.NEVER,
-        "Return a typed class's state, or the value at a path, as a JSON file. The state is consistent as of a "
-        "single log entry, and includes every write acknowledged before this request." + _ANYWHERE,
-        None,
-        lambda ops, body: ops.application.state(**body),
-        schema.StatePath,
-        respond=lambda file: FileResponse("state.json", file.size, file),
-    ),
-    Route(
-        "/v1/state/page",
-        "state_page",
-        Relay.NEVER,
-        "Return some items of the value at a path in a typed class's state, each with a preview." + _ANYWHERE,
-        answers.StatePage,
-        lambda ops, body: ops.application.page(**body),
-        schema.StateRange,
-    ),
-    Route(
-        "/v1/sql/tables",
-        "sql_tables",
-        Relay.READ,
-        "List the tables and views of a typed class's Database." + _ANYWHERE,
-        answers.SqlTables,
-        lambda ops, _: ops.sql.tables(),
-        schema.Fields,
-    ),
-    Route(
-        "/v1/sql",
-        "sql_select",
-        Relay.READ,
-        "Run a statement that only reads, within a query's time limit. It sees every write acknowledged before this "
-        "request." + _ANYWHERE,
-        answers.SqlRows,
-        lambda ops, body: ops.sql.select(**body),
-        schema.SqlSelect,
-    ),
-    Route(
-        "/v1/sql/write",
-        "sql_write",
-        Relay.WRITE,
-        "Change rows or the schema with a script, in one transaction on all servers. Any server can do this. It "
-        "runs at most once; after outcome_unknown or without a response, a repeated request may run it again.",
-        answers.SqlWritten,
-        lambda ops, body: ops.sql.write(**body),
-        schema.SqlScript,
-    ),
-    Route(
-        "/v1/counts",
-        "counts",
-        Relay.NEVER,
-        "Return the calls, errors and time of each method of a typed class, since this server's start.",
-        answers.Counts,
-        lambda ops, _: answers.Counts(methods=ops.method_counts.rows()),
-    ),
-    Route(
-        "/v1/jobs",
-        "jobs",
-        Relay.READ,
-        "List the queues, locks, last runs and schedules of the state machine's parts.",
-        answers.Jobs,
-        lambda ops, query: ops.coordination.overview(**query),
-        parameters=schema.JobsPage,
-    ),
-    Route(
-        "/v1/jobs/failed",
-        "failed_jobs",
-        Relay.READ,
-        "List the jobs that have used up their attempts.",
-        answers.FailedJobs,
-        lambda ops, query: ops.coordination.listing("failed", **query),
-        parameters=schema.FailedPage,
-    ),
-    Route(
-        "/v1/jobs/waiting",
-        "waiting_jobs",
-        Relay.READ,
-        "List the jobs that are waiting for a worker, or aren't due yet.",
-        answers.ListedJobs,
-        lambda ops, query: ops.coordination.listing("waiting", **query),
-        parameters=schema.FailedPage,
-    ),
-    Route(
-        "/v1/jobs/running",
-        "running_jobs",
-        Relay.READ,
-        "List the jobs that workers have claimed.",
-        answers.ListedJobs,
-        lambda ops, query: ops.coordination.listing("running", **query),
-        parameters=schema.FailedPage,
-    ),
-    Route(
-        "/v1/jobs/put",
-        "put_job",
-        Relay.WRITE,
-        "Queue a job. Any server can do this. After outcome_unknown or without a response, a repeated request may "
-        "queue a second job.",
-        answers.Queued,
-        lambda ops, body: ops.coordination.put(**body),
-        schema.Put,
-    ),
-    Route(
-        "/v1/jobs/cancel",
-        "cancel_jobs",
-        Relay.WRITE,
-        "Delete waiting jobs. Any server can do this.",
-        answers.Settled,
-        lambda ops, body: ops.coordination.cancel(**body),
-        schema.Cancel,
-    ),
-    Route(
-        "/v1/jobs/retry",
-        "retry_jobs",
-        Relay.WRITE,
-        "Queue failed jobs again, and reset their attempt counts." + _ANYWHERE,
-        answers.Settled,
-        lambda ops, body: ops.coordination.settle("retry", **body),
-        schema.Settle,
-    ),
-    Route(
-        "/v1/jobs/drop",
-        "drop_jobs",
-        Relay.WRITE,
-        "Delete failed jobs. With force=true, waiting and running jobs can be deleted, too." + _ANYWHERE,
-        answers.Settled,
-        lambda ops, body: ops.coordination.settle("drop", **body),
-        schema.Drop,
-    ),
-    Route(
-        "/v1/locks/acquire",
-        "acquire_lock",
-        Relay.WRITE,
-        "Take a lock. With wait_ms, join its queue of waiters: if the lock is taken, the response has no token, and "
-        "comes after this time or when the lock passes to the caller. Then ask again." + _ANYWHERE,
-        answers.Acquired,
-        lambda ops, body: ops.coordination.lock("acquire", **body),
-        schema.Acquire,
-    ),
-    Route(
-        "/v1/locks/renew",
-        "renew_lock",
-        Relay.WRITE,
-        "Keep a lock for lease_ms from now." + _ANYWHERE,
-        answers.Renewed,
-        lambda ops, body: ops.coordination.lock("renew", **body),
-        schema.Renew,
-    ),
-    Route(
-        "/v1/locks/release",
-        "release_lock",
-        Relay.WRITE,
-        "Give up a lock, or a place in its queue of waiters." + _ANYWHERE,
-        answers.LockAnswer,
-        lambda ops, body: ops.coordination.lock("release", **body),
-        schema.Release,
-    ),
-    Route(
-        "/v1/locks/once",
-        "take_turn",
-        Relay.WRITE,
-        "Claim this period's run of a task, unless another caller has claimed it." + _ANYWHERE,
-        answers.Turn,
-        lambda ops, body: ops.coordination.lock("once", **body),
-        schema.Once,
-    ),
-    Route(
-        "/v1/locks/finish",
-        "finish_turn",
-        Relay.WRITE,
-        "Record the end of a run that was claimed with /v1/locks/once." + _ANYWHERE,
-        answers.LockAnswer,
-        lambda ops, body: ops.coordination.lock("finish", **body),
-        schema.Finish,
-    ),
 )
 
 _ROUTES_BY_PATH = {route.path: route for route in ROUTES}
 
 
-def api_endpoints(operations: Operations) -> list[Endpoint]:
-    """Return the endpoints of the API, which execute requests on `operations`."""
-    return [_endpoint(route, operations) for route in ROUTES]
+def all_routes() -> list[Route]:
+    """Return the routes of the service, and those of the features, which this imports."""
+    return [*ROUTES, *features.routes()]
+
+
+def _route_at(path: str) -> Route | None:
+    return _ROUTES_BY_PATH.get(path) or next((route for route in features.routes() if route.path == path), None)
+
+
+def api_endpoints(operations: Operations, routes: Iterable[Route] = ROUTES) -> list[Endpoint]:
+    """Return the endpoints of these routes, which execute requests on `operations`."""
+    return [_endpoint(route, operations) for route in routes]
 
 
 def _endpoint(route: Route, operations: Operations) -> Endpoint:
-    # The rows of a script may be as large as a whole entry, and Base64 makes them a third larger.
-    rows_bytes = operations.node.settings.max_command_bytes * 4 // 3 if route.body is schema.SqlScript else 0
-    max_bytes = MAX_BODY_BYTES + rows_bytes
+    # Base64 makes a command a third larger.
+    max_bytes = MAX_BODY_BYTES + (operations.node.settings.max_command_bytes * 4 // 3 if route.carries_command else 0)
 
     def handle(request: Request) -> Deferred[AnyResponse]:
         cluster_id = operations.node.identity.cluster_id
@@ -629,7 +392,8 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
     Run a request on the leader, at most once, relaying it if necessary. If no other server is known to lead, run it
     here.
     """
-    route, values, relay = _ROUTES_BY_PATH[request.path], request.values, operations.relay
+    route, values, relay = _route_at(request.path), request.values, operations.relay
+    assert route is not None
     leader_id = relay.tunnels.other_leader_id
     if leader_id is None:
         return await _run(operations, route, values, request.is_monitor)
@@ -657,7 +421,7 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
 
 def run_relayed(operations: Operations, request: RelayedRequest) -> Deferred[Any]:
     """Run a request that another member has relayed to this server, with the permissions of the original caller."""
-    route = _ROUTES_BY_PATH.get(request.path)
+    route = _route_at(request.path)
     if route is None or route.relay not in (Relay.READ, Relay.WRITE):
         raise NotFound(f"the leader doesn't run {request.path[:80]!r} for another server; ask it directly")
     values = checked(request.values, route.body or route.parameters)
@@ -689,12 +453,14 @@ header, and POST requests from pages of other origins."""
 
 def document() -> dict[str, Any]:
     """Return the OpenAPI document as a JSON-serializable dict."""
-    routes = [*ROUTES, _DOCUMENT_ROUTE]
+    routes = [*all_routes(), _DOCUMENT_ROUTE]
     types = [answers.Error, *(each for route in routes for each in (route.answer, route.body) if each is not None)]
     found, drafts = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     schemas = dict(zip(types, found, strict=True))
     components: dict[str, Any] = {}
-    _add_components(found, drafts, components)
+    modules = [sys.modules[each.__module__] for each in types]
+    named = {name: each for module in modules for name, each in vars(module).items() if is_typeddict(each)}
+    _add_components(found, drafts, named, components)
     return {
         "openapi": "3.1.0",
         "info": {"title": "txraft admin", "version": "1.0", "description": _DESCRIPTION},
@@ -712,16 +478,16 @@ def document() -> dict[str, Any]:
     }
 
 
-def _add_components(user: object, drafts: dict[str, Any], components: dict[str, Any]) -> None:
+def _add_components(user: object, drafts: dict[str, Any], named: dict[str, Any], components: dict[str, Any]) -> None:
     """
     Recursively add to `components` the schemas that the JSON value `user` references, in order of first use.
 
-    `drafts` holds the schemas as msgspec generated them, by name.
+    `drafts` holds the schemas as msgspec generated them, and `named` the `TypedDict`s, both by name.
     """
     for name in re.findall(r"#/components/schemas/(\w+)", json.dumps(user)):
         if name not in components:
-            components[name] = _completed(drafts[name], getattr(answers, name, None))
-            _add_components(components[name], drafts, components)
+            components[name] = _completed(drafts[name], named.get(name))
+            _add_components(components[name], drafts, named, components)
 
 
 def _completed(draft: dict[str, Any], answer: Any) -> dict[str, Any]:
@@ -729,7 +495,7 @@ def _completed(draft: dict[str, Any], answer: Any) -> dict[str, Any]:
         return draft  # A request type, which is already complete.
     # A response built from an attrs class always has every field, including those with a default.
     properties = required = draft["properties"]
-    if is_typeddict(answer):
+    if answer is not None:
         # msgspec sorts these fields by name, but the declaration order is easier to read.
         properties = {name: properties[name] for name in answer.__annotations__}
         required = [name for name in properties if name in draft["required"]]

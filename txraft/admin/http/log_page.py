@@ -75,7 +75,7 @@ async def show_log(operations: Operations, request: Request, template: bytes) ->
 async def append(operations: Operations, request: Request) -> Response:
     """Execute the command in the page's form, at most once."""
     form = read_json(request, Append)
-    operations.application.refuse_repeat(form["id"])
+    operations.refuse_repeat(form["id"])
     try:
         return json_response(await operations.append(form["content"]))
     except OutcomeUnknown as error:

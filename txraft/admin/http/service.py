@@ -28,6 +28,7 @@ from twisted.web.server import NOT_DONE_YET, Site
 from twisted.web.server import Request as SiteRequest
 from zope.interface import implementer
 
+from txraft import features
 from txraft.admin.connections import Connections, PortService
 from txraft.admin.http import FILE_TYPE, FREQUENT
 from txraft.admin.http.api import api_endpoints, document_endpoint
@@ -51,6 +52,7 @@ from txraft.admin.http.probes import probe_endpoints
 from txraft.admin.operations.operations import Operations
 from txraft.admin.operations.watching import CALLER
 from txraft.admin.problems import MethodNotAllowed, NotFound, problem_of
+from txraft.machine_extras import is_typed
 from txraft.net.addresses import parse_address
 from txraft.net.http_heads import asks_to_close, split_target
 from txraft.net.tcp import Pace
@@ -153,8 +155,8 @@ def metrics_service(reactor: Any, operations: Operations, endpoint: IStreamServe
     return HttpService(reactor, MetricsResource(operations, reactor), endpoint)
 
 
-def all_endpoints(operations: Operations) -> list[Endpoint]:
-    """Return all endpoints of the admin port."""
+def service_endpoints(operations: Operations) -> list[Endpoint]:
+    """Return the endpoints of the admin port, except for the routes of features."""
     return [
         *api_endpoints(operations),
         document_endpoint(),
@@ -171,7 +173,8 @@ class AdminResource(Resource):
 
     isLeaf = True
     known_paths = "see / for the web page, and /v1/openapi.json for the API"
-    make_endpoints = staticmethod(all_endpoints)
+    make_endpoints = staticmethod(service_endpoints)
+    has_features = True
 
     def __init__(self, operations: Operations, gate: Gate, clock: IReactorTime, bandwidth: int) -> None:
         """:param bandwidth: the limit for each download, in bytes per second. 0 means no limit."""
@@ -180,12 +183,29 @@ class AdminResource(Resource):
         self.bandwidth = bandwidth
         self.gate = gate
         self._methods_by_path: dict[bytes, dict[str, Endpoint]] = {}
-        for endpoint in self.make_endpoints(operations):
-            self._methods_by_path.setdefault(endpoint.path.encode(), {})[endpoint.method] = endpoint
+        self._add(self.make_endpoints(operations))
+        self._operations, self._lacks_features = operations, self.has_features
+        if is_typed(operations.node.machine):
+            self._add_features()
         self.pending: dict[Request, None] = {}
         self._when_idle: list[Deferred[None]] = []
         self._senders: dict[FileSender, None] = {}
         self._is_stopping = False
+
+    def _add(self, endpoints: list[Endpoint]) -> None:
+        for endpoint in endpoints:
+            self._methods_by_path.setdefault(endpoint.path.encode(), {})[endpoint.method] = endpoint
+
+    def _add_features(self) -> None:
+        if self._lacks_features:
+            self._add(api_endpoints(self._operations, features.routes()))
+            self._lacks_features = False
+
+    def _methods_at(self, path: bytes) -> dict[str, Endpoint]:
+        """Return a path's endpoints by method. A plugin's server loads the features' routes only if it needs them."""
+        if path not in self._methods_by_path and path.startswith(b"/v1/"):
+            self._add_features()
+        return self._methods_by_path.get(path, {})
 
     def render(self, request: Request) -> int:
         """Start handling `request`. The response is sent asynchronously."""
@@ -230,7 +250,7 @@ class AdminResource(Resource):
         """
         Return the body size limit for a request whose headers have arrived. Only an operator can exceed the default.
         """
-        endpoint = self._methods_by_path.get(path, {}).get("POST")
+        endpoint = self._methods_at(path).get("POST")
         limit = endpoint.max_body_bytes if endpoint else MAX_BODY_BYTES
         return limit if limit > MAX_BODY_BYTES and self.gate.is_operator(request) else MAX_BODY_BYTES
 
@@ -269,9 +289,9 @@ class AdminResource(Resource):
                 waiter.callback(None)
 
     def _handle(self, request: Request) -> AnyResponse | Deferred[Any]:
-        methods = self._methods_by_path.get(request.path)
-        self._check(request, is_open=methods is not None and all(each.is_open for each in methods.values()))
-        if methods is None:
+        methods = self._methods_at(request.path)
+        self._check(request, is_open=bool(methods) and all(each.is_open for each in methods.values()))
+        if not methods:
             path = request.path.decode("latin-1")[:80]
             raise NotFound(f"unknown path {path!r}; {self.known_paths}")
         # Twisted leaves out the body of the response to HEAD.
@@ -290,7 +310,7 @@ class AdminResource(Resource):
         problem = problem_of(error)
         if problem.code == "internal_error":
             _log.failure("a request failed", Failure(error))
-        methods = self._methods_by_path.get(request.path)
+        methods = self._methods_at(request.path)
         if methods:
             return next(iter(methods.values())).render_problem(problem)
         return (json_problem if request.path.startswith(b"/v1") else text_problem)(problem)
@@ -301,6 +321,7 @@ class MetricsResource(AdminResource):
 
     known_paths = "this port has only /livez, /readyz and /metrics"
     make_endpoints = staticmethod(probe_endpoints)
+    has_features = False
 
     def __init__(self, operations: Operations, clock: IReactorTime) -> None:
         super().__init__(operations, Gate(frozenset(), operations.is_member, None), clock, bandwidth=0)

@@ -7,9 +7,10 @@ from collections.abc import Callable
 
 import attrs
 
+from txraft import features
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
-from txraft.interfaces import IMachineWithParts
+from txraft.machine_extras import is_typed
 from txraft.sessions import comparisons
 from txraft.sessions.active_code import Activate
 from txraft.sessions.table import Opening, decode_entry
@@ -28,25 +29,12 @@ def call_in(kind: EntryKind, data: bytes) -> str | None:
 
     A server with a different kind of state machine must not call this, since the imports would stall it.
     """
-    from txraft.typed.calls.prefixes import REPAIR, SCRIPT
-    from txraft.typed.json.json_calls import show_call
-    from txraft.typed.json.json_values import dumps, printable
-    from txraft.typed.versions.scripts import script_in
+    return features.call_in(kind, data) if features.is_installed() else None
 
-    if kind is EntryKind.COMMAND and data.startswith(SCRIPT):
-        try:
-            data = REPAIR + str(script_in(data)).encode()
-        except (ValueError, RecursionError):
-            return None
-    if kind is EntryKind.COMMAND and data.startswith(REPAIR):
-        sql = data[len(REPAIR) :][:1000].decode(errors="replace")
-        return f"raftctl sql --write {printable(dumps(sql).decode())}{'...' * (len(data) > len(REPAIR) + 1000)}"
-    if kind is EntryKind.SESSION:
-        try:
-            return show_call(getattr(decode_entry(data), "command", b""))
-        except ValueError:
-            return None
-    return show_call(data) if kind is EntryKind.COMMAND else None
+
+def packed_calls(kind: EntryKind, data: bytes) -> list[str]:
+    """Format each call in a pack entry like `call_in`. Return an empty list for any other entry."""
+    return features.packed_calls(kind, data) if features.is_installed() else []
 
 
 def without_secrets(kind: EntryKind, data: bytes) -> bytes:
@@ -70,14 +58,10 @@ def spelling_of(machine: object, plugin: object = None) -> Spell:
     """
     if callable(to_text := getattr(plugin, "command_to_text", None)):
         return lambda command: [_by_plugin(to_text, command)]
-    if IMachineWithParts.providedBy(machine):
-        from txraft.typed.spelling import Spelling
-
-        return Spelling(machine).spell
+    if is_typed(machine):
+        return features.Spelling(machine).spell
     if any(each.__module__.startswith("txraft.kv.") for each in type(machine).__mro__):
-        from txraft.kv.store.spelling import spell
-
-        return spell
+        return features.spell
     return lambda command: [_raw(command)]
 
 

@@ -32,6 +32,8 @@ is anonymous and is never synced, so a restarted server can't find it, let alone
 | `pages` | the page store, with checksums, and frozen views of it for forked children |
 | `tokens` | a minimal SQL tokenizer |
 | `operators` | the functions behind `raftctl sql` and the dashboard |
+| `admin` | the routes and the `raftctl` commands |
+| `machine_files` | the server's services for the file: its directory, its failures, and the check of indexes |
 
 - SQLite accesses its file through a page table with checksums, and has no write-ahead log. A forked child reads a
   frozen copy of that table, while changed pages are written to new locations. So no checkpoint blocks the server, and

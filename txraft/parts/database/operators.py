@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -155,3 +156,20 @@ def scripted(outcome: bytes) -> tuple[int, int]:
         raise DatabaseError(*error_parts(outcome)[1])
     count, _, index = outcome[1:].partition(b" ")
     return int(count), int(index)
+
+
+def tables_in_state(replica: Any, path: Sequence[str]) -> dict[str, Any]:
+    """
+    Return what `raftctl show` prints instead of the database: a line for each table, under the database's attribute.
+
+    The result is empty if the value at `path` doesn't include the database, because counting rows is slow.
+    """
+    at = database_path(replica)
+    if at is None or (path and path[0].partition(".")[0] != at.partition(".")[0]):
+        return {}
+    return {at: {each.name: _instead_of_rows(each) for each in tables(replica)}}
+
+
+def _instead_of_rows(table: Any) -> str:
+    count = f"a {table.kind}" if table.rows is None else f"{table.rows:,} row{'' if table.rows == 1 else 's'}"
+    return f"{count}; use `raftctl sql`"

@@ -1,6 +1,5 @@
 """
 Runs a server inside another program. Start reading at `embedding`.
 
-An embedded call uses the ordinary client and the ordinary client port, connected in memory (`direct`). So permissions,
-limits and quarantine are implemented only once.
+The calls of a typed class go through `txraft.client.embedded`, which a plugin's server doesn't load.
 """

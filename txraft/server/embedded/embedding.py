@@ -13,22 +13,15 @@ import contextlib
 import os
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import cached_property, partial
-from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
 
-import attrs
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred, DeferredList, fail, maybeDeferred, succeed
+from twisted.internet.defer import Deferred, DeferredList, fail, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
-from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
-from txraft.client.driver import FORKED, decode_watch, result_of
-from txraft.client.protocol import TIMEOUT_S
-from txraft.client.remote import part_for
-from txraft.client.signatures import AnyClient, AsyncioClient, ThreadClient, TwistedClient, typed_like
-from txraft.client.threads import HomeLoop, ThreadCall
+from txraft import features
+from txraft.call_signatures import TIMEOUT_S, AnyClient, AsyncioClient, ThreadClient, TwistedClient, typed_like
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
 from txraft.config_values import service_keys_of
@@ -36,6 +29,7 @@ from txraft.core.quorum import is_quorum
 from txraft.errors import CannotStart, ConfigError, FatalError, Stopped, WrongVersion
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachinePlugin
+from txraft.machine_extras import ClassPlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
 from txraft.server import late_addresses
@@ -43,22 +37,22 @@ from txraft.server.assembly import Server, build_machine, make_server, read_code
 from txraft.server.embedded import processes
 from txraft.server.embedded.blocking import ServerThread
 from txraft.server.embedded.conch_import import import_conch
-from txraft.server.embedded.direct import OwnPort
 from txraft.server.embedded.loop_reactor import LoopReactor, outcome_of, run_in_new_thread
 from txraft.server.embedded.stdlib_log import forward_log
 from txraft.server.plan import Plan, make_plan
 from txraft.server.process import children
 from txraft.server.service import FrontEnd, ServerService
 from txraft.storage.files import READERS_WAIT_S
-from txraft.typed.model.machine import Machine
-from txraft.typed.plugin import TypedPlugin
+from txraft.util.home_loop import FORKED, HomeLoop
 from txraft.util.patches import nothing_to_undo
-from txraft.util.real_time import monotonic
 from txraft.util.system import IS_WINDOWS, needs_wsl
+
+if TYPE_CHECKING:
+    from txraft.features import Machine, OwnClient
 
 R = TypeVar("R")
 Path = str | os.PathLike[str]
-Served = type[Machine] | IStateMachinePlugin
+Served: TypeAlias = "type[Machine] | IStateMachinePlugin"
 
 POLL_S = 0.1
 """How often a web or pool worker process checks whether the worker that runs the server has exited."""
@@ -143,8 +137,8 @@ class RaftService(Service):
         self._login = user, password
         self._reactor = reactor
         self._server: ServerService | None = None
-        self._client: DeferredClient[Any] | None = None
-        self._own_port: OwnPort | None = None
+        self._client: OwnClient | None = None
+        self._made: Server | None = None
         # After a failure: the timer that aborts the pending calls, and the function that it calls.
         self._failover: tuple[IDelayedCall, Callable[[], None]] | None = None
         self._stopped: Deferred[Any] = succeed(None)
@@ -238,7 +232,7 @@ class RaftService(Service):
             # A web server's children must not keep any port, since another worker may be waiting to take it over.
             children.own(self._server, plan.config, self._server.client_ports)
             self._write_settings(plan)
-            self._own_port = _own_port(plan, made)
+            self._made = made
             self._attach_client()
 
     def _write_settings(self, plan: Plan) -> None:
@@ -259,14 +253,13 @@ class RaftService(Service):
             )
 
     def _start_client(self, plan: Plan) -> None:
-        if isinstance(plan.plugin, TypedPlugin):
-            address = _client_address(plan)
-            self._client = DeferredClient(
+        if isinstance(plan.plugin, ClassPlugin):
+            address = format_address(plan.config.rpc_bind_ip, plan.config.client_port)
+            self._client = features.OwnClient(
                 self._reactor, plan.plugin.machine, address, self._timeout_s, plan.config.tls_dir, *self._login
             )
             if isinstance(self._reactor, LoopReactor):
-                driver = self._client._driver
-                driver.call_soon, driver.seconds = self._reactor.loop.call_soon, monotonic
+                self._client.use_loop(self._reactor.loop, self._reactor.call_next)
             self._attach_client()
         elif self._server is not None:
             self._why_stopped = "a plugin has no typed calls; use `node.propose` and `node.read`, or the plugin's port"
@@ -277,9 +270,12 @@ class RaftService(Service):
 
         The client may exist first: a worker process uses it while waiting to take over the server from another worker.
         """
-        if self._client is not None and self._own_port is not None:
-            call_next = self._reactor.call_next if isinstance(self._reactor, LoopReactor) else None
-            self._own_port.attach(self._client._driver, call_next)
+        if self._client is None or self._made is None:
+            return
+        for part in self._made.parts:
+            for host in part:
+                if isinstance(part, FrontEnd) and isinstance(host, Host):
+                    self._client.attach(self._made.node, host.ports[0].factory, part.accepting)
 
     def stopService(self) -> Deferred[Any]:
         """Stop the server, and fail any pending calls. The Deferred fires when its ports and files are closed."""
@@ -304,7 +300,7 @@ class RaftService(Service):
         if client is None or not _others_are_a_quorum(node):
             self._stop(why)
             return
-        if is_taken_over and isinstance(node.failure, WrongVersion) and len(client._cluster.members) > 1:
+        if is_taken_over and isinstance(node.failure, WrongVersion) and client.knows_other_servers:
             self._stop_server()
             return
         self._why_stopped, self._client = why, None
@@ -330,7 +326,7 @@ class RaftService(Service):
         DeferredList([self._stopped]).addCallback(lambda _: stop_logging())
 
     def _stop_server(self, end_calls: Callable[[], object] | None = None) -> None:
-        server, self._server, self._own_port = self._server, None, None
+        server, self._server, self._made = self._server, None, None
         # Set `_stopped` before calls fail. Their callbacks may start this server again, and must wait until it has
         # stopped.
         if server is not None:
@@ -364,23 +360,9 @@ class RaftService(Service):
 
         :raises RuntimeError: called on the reactor's thread, or in a different process.
         """
-        driver = self._running_client()._driver
-        if not is_other_thread(self._reactor):
-            raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
-        results: SimpleQueue[R | Failure] = SimpleQueue()
-
-        def begin() -> None:
-            if driver.close_callbacks.pop(results, None):
-                # Don't use a `ThreadCall`, since a subclass may have overridden `call`.
-                call: Any = partial(self.call, method, *args, **kwargs)
-                maybeDeferred(call).addBoth(results.put)
-
-        # The reactor may end before it runs `begin`.
-        driver.tell_when_closed(results, lambda error: results.put(Failure(error)))
-        self._reactor.callFromThread(begin)
-        if isinstance(result := results.get(), Failure):
-            result.raiseException()
-        return result
+        # Go through `call`, since a subclass may have overridden it.
+        call: Any = partial(self.call, method, *args, **kwargs)
+        return cast(R, self._running_client().block_on(call))
 
     @typed_like(AnyClient.watch)
     def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
@@ -404,7 +386,7 @@ class RaftService(Service):
         """
         return self._running_client().part(part)
 
-    def _running_client(self) -> DeferredClient[Any]:
+    def _running_client(self) -> OwnClient:
         if self._client is None:
             raise Stopped(self._why_stopped)
         self._require_own_process()
@@ -413,19 +395,6 @@ class RaftService(Service):
     def _require_own_process(self) -> None:
         if self._pid != os.getpid():
             raise RuntimeError(FORKED)
-
-
-def _client_address(plan: Plan) -> str:
-    return format_address(plan.config.rpc_bind_ip, plan.config.client_port)
-
-
-def _own_port(plan: Plan, made: Server) -> OwnPort | None:
-    """Return in-memory access to the server's client port for a typed class, or None if it has no such port."""
-    for part in made.parts:
-        for host in part:
-            if isinstance(plan.plugin, TypedPlugin) and isinstance(part, FrontEnd) and isinstance(host, Host):
-                return OwnPort(made.node, host.ports[0].factory, _client_address(plan), part.accepting)
-    return None
 
 
 def _others_are_a_quorum(node: RaftNode) -> bool:
@@ -523,6 +492,9 @@ class AsyncServer:
         self._reactor = service._reactor = LoopReactor(self._home.loop)
         try:
             service._prepare()
+            if features.has_typed_classes():
+                # These imports would block the program's event loop.
+                await run_in_new_thread(lambda: (features.TypedPlugin, features.OwnClient))
             waiting = _waiting()
             plan = await waiting.until_async(service._plan, self._repeat)
             if owner := await self._start_or_join(plan, waiting):
@@ -556,7 +528,7 @@ class AsyncServer:
                     self._orphan_watch = asyncio.create_task(self._stop_when_orphaned())
                 return None
             except CannotStart as error:
-                may_join = processes.is_worker() and isinstance(plan.plugin, TypedPlugin)
+                may_join = processes.is_worker() and isinstance(plan.plugin, ClassPlugin)
                 if not (may_join and processes.is_port_in_use(error) and self._reactor.seconds() < deadline):
                     raise
             await asyncio.shield(DeferredList([self._service._stopped]).asFuture(asyncio.get_running_loop()))
@@ -604,12 +576,9 @@ class AsyncServer:
         if self._standby is not None:
             self._standby.cancel()
         try:
-            # Let the helpers give back what they hold, such as prefetched jobs, before the server stops. Afterwards,
-            # the cluster may have no server left to handle that.
+            # Do this before the server stops. Afterwards, the cluster may have no server left to handle it.
             if (client := self._service._client) is not None:
-                (background := client._pool.background()).has_stopped_server = True
-                for give_back in [*background.before_stop]:
-                    await give_back()
+                await client.give_back()
         finally:
             try:
                 await _wait_until_done(self._service.stopService().asFuture(asyncio.get_running_loop()))
@@ -638,9 +607,7 @@ class AsyncServer:
         home, client = self._home, self._service._client
         if home is None or client is None:
             raise Stopped(self._service._why_stopped)
-        driver = client._driver
-        method = driver.methods[method]
-        result: R = result_of(method, await home.outcome(driver, method, args, kwargs))
+        result: R = await client.call_on(home, method, args, kwargs)
         return result
 
     @typed_like(AnyClient.call_blocking)
@@ -651,9 +618,7 @@ class AsyncServer:
         :raises RuntimeError: called on the thread of the server's event loop, or in a different process.
         """
         self._home_loop().require_may_block()
-        driver = self._service._running_client()._driver
-        method = driver.methods[method]
-        result: R = result_of(method, ThreadCall(driver, self._reactor.callFromThread, method, args, kwargs).block())
+        result: R = self._service._running_client().call_from_thread(method, args, kwargs)
         return result
 
     @typed_like(AnyClient.watch)
@@ -663,20 +628,15 @@ class AsyncServer:
 
         See `txraft.client.AsyncClient.watch`.
         """
-        driver = self._service._running_client()._driver
-        method, seen = driver.methods[method], b""
-        while True:
-            result, seen = decode_watch(method, await self._home_loop().outcome(driver, method, args, kwargs, seen))
-            yield cast(R, result)
+        results = self._service._running_client().watch_on(self._home_loop(), method, args, kwargs)
+        async with contextlib.aclosing(results):
+            async for result in results:
+                yield result
 
     @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """Return an object with the helpers of a part. See `RaftService.part`."""
-        client = self._service._running_client()
-        caller, outcome = caller_of(client), partial(self._home_loop().outcome, client._driver)
-        return part_for(
-            self._service._machine, part, attrs.evolve(caller, outcome=outcome, sleep=asyncio.sleep, is_asyncio=True)
-        )
+        return self._service._running_client().part_on(self._home_loop(), part)
 
     async def when_failed(self) -> FatalError:
         """Wait until this server fails, and return the reason. Stopping the server doesn't count as a failure."""

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 import attrs
 from zope.interface import alsoProvides, implementer
 
+from txraft import features
 from txraft.core.errors import InvariantBroken
 from txraft.interfaces import (
     IComparedMachine,
@@ -28,7 +29,6 @@ from txraft.interfaces import (
     IVersionedMachine,
 )
 from txraft.testing.checks.machine_truth import START, Position, decoded
-from txraft.typed.json.json_calls import show_call, show_outcome, show_time
 
 SHOWN_BYTES = 200
 """Longest part of a command, a result or a snapshot that an error message shows."""
@@ -180,8 +180,18 @@ def randomness_of(process: str) -> Iterator[None]:
 
 def _request(data: bytes, time_ms: int | None = None) -> str:
     """Format a command or query for an error message. A typed class's request is shown as a method call."""
-    call = show_call(data)
-    return cut(data) if call is None else call if time_ms is None else f"{call} of {show_time(time_ms)}"
+    if (call := _as_call(data)) is None:
+        return cut(data)
+    return call if time_ms is None else f"{call} of {features.show_time(time_ms)}"
+
+
+def _as_call(request: bytes) -> str | None:
+    """Format a typed class's request as a method call. Return None for any other request."""
+    if not features.has_typed_classes():
+        return None
+    from txraft.typed.json.json_calls import show_call
+
+    return show_call(request)
 
 
 def _results(request: bytes | int, *texts: str) -> tuple[str, str, str]:
@@ -190,7 +200,9 @@ def _results(request: bytes | int, *texts: str) -> tuple[str, str, str]:
 
     The results of a typed class are shown as JSON, provided that the JSON differs too.
     """
-    if isinstance(request, bytes) and show_call(request) and all(text.startswith(("b'", 'b"')) for text in texts):
+    if isinstance(request, bytes) and _as_call(request) and all(text.startswith(("b'", 'b"')) for text in texts):
+        from txraft.typed.json.json_calls import show_outcome
+
         shown = {text: show_outcome(ast.literal_eval(text)) or text for text in texts}
         texts = (*shown.values(),) if len({*shown.values()}) == len(texts) else texts
     one, other = texts

@@ -19,12 +19,12 @@ from txraft.client.deadlines import untimed
 from txraft.client.driver import Methods, OnOutcome, result_of
 from txraft.client.protocol import ClientSettings
 from txraft.client.remote import LoopCaller, part_for
-from txraft.client.threads import require_other_thread
 from txraft.errors import Stopped, Unavailable
 from txraft.parts.arguments import MAX_DURATION
 from txraft.parts.jobs import working
 from txraft.testing.memory.replica import Replica
 from txraft.typed.calls.methods import encode_call
+from txraft.util.home_loop import require_other_thread
 
 Method = Callable[..., Any]
 Outcome = bytes | Exception

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import inspect
 import random
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -19,25 +17,14 @@ from txraft.config_values import build_with
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import ConfigError
-from txraft.formats.sentences import CHANGED_AND_RAISED
 from txraft.interfaces import ISimulatedPlugin
-from txraft.machine_extras import MachineExtras
+from txraft.machine_extras import ClassPlugin, MachineExtras
 from txraft.node import RaftNode
 from txraft.source_check.check import require_safe
-from txraft.source_check.source import KEEPS_CHANGES
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.replays import check_in_other_processes, check_restore
-from txraft.testing.checks.replicas import Answered, Chronicle, Entry, MachineBroken, Replica, cut, describe
+from txraft.testing.checks.replicas import Answered, Chronicle, MachineBroken, Replica
 from txraft.testing.workloads.workload import Outcomes
-from txraft.typed.calls.methods import decode_outcome
-from txraft.typed.calls.prefixes import UPGRADE
-from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import TypedStateMachine
-
-MAX_FAILURES = 100
-"""
-At most this many commands per run that raise an exception are checked for state changes. Each costs two snapshots.
-"""
 
 
 def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
@@ -161,56 +148,19 @@ class MachineWorkload:
         applied = Counter(step.what for step in self.chronicle.entries.values() if isinstance(step.what, bytes))
         # Ignore upgrade commands, which the node itself has proposed.
         applied.pop(getattr(self._build(), "upgrade", b""), None)
-        if isinstance(self._plugin, TypedPlugin):
+        if isinstance(self._plugin, ClassPlugin):
+            from txraft.typed.calls.prefixes import UPGRADE
+
             applied = Counter({command: count for command, count in applied.items() if command[:1] != UPGRADE})
         twice = applied - self._proposed
         require(not twice, "a command was applied more often than it was proposed", *twice)
         check_restore(self._build, self.chronicle, random.Random(self._seed))
         check_in_other_processes(self._reference, self._options, self.chronicle)
-        if isinstance(self._plugin, TypedPlugin):
+        if isinstance(self._plugin, ClassPlugin):
+            from txraft.testing.checks.kept_changes import find_kept_changes
+
             self.kept_changes = find_kept_changes(self._build(), self.chronicle)
         return True
-
-
-def find_kept_changes(replica: TypedStateMachine, chronicle: Chronicle) -> dict[str, str]:
-    """
-    Find the commands that change the state and then raise an exception, by replaying the run on a new replica.
-
-    Return a warning for each such method, by its name, because its caller may believe that nothing has happened.
-    """
-    found: dict[str, str] = {}
-    failures = 0
-    for (index, _), step in sorted(chronicle.entries.items()):
-        if isinstance(step.what, int):
-            replica.advance(index, step.time_ms, step.what)
-            continue
-        is_checked = step.result.startswith(("b'!", 'b"!')) and failures < MAX_FAILURES
-        # Skip the first chunk, which contains the log index.
-        before = replica.snapshot()[1:] if is_checked else None
-        [outcome] = replica.apply(index, [step.what], step.time_ms)
-        failures += is_checked
-        if is_checked and replica.snapshot()[1:] != before:
-            method = replica.method_of(step.what)
-            if method.__qualname__ not in found and (message := _describe_change(method, outcome, index, step)):
-                found[method.__qualname__] = message
-    return found
-
-
-def _describe_change(method: Callable[..., Any], outcome: bytes, index: int, step: Entry) -> str:
-    """Return the warning for a method that changed the state and raised, or "" if it has the `KEEPS_CHANGES` marker."""
-    with contextlib.suppress(OSError):
-        if KEEPS_CHANGES in inspect.getsource(method):
-            return ""
-    try:
-        decode_outcome(method, outcome)
-    except Exception as error:
-        raised = ", ".join([f"{type(error).__name__}: {cut(str(error))}", *getattr(error, "__notes__", ())])
-        return (
-            f"{method.__qualname__} {CHANGED_AND_RAISED}, at index {index}: {raised}\n"
-            f"  {describe(index, step.what, step.time_ms)}\n"
-            f"  The change isn't rolled back. Validate first, or write the comment `{KEEPS_CHANGES}` in the method"
-        )
-    return ""
 
 
 def _draw(draw: Callable[[random.Random], object], rng: random.Random) -> bytes:

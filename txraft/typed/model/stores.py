@@ -439,7 +439,7 @@ class Files:
     """
     The server's handle on a machine's database, for setting its directory, learning of failures, and forking safely.
 
-    See `txraft.server.machine_files`.
+    See `txraft.parts.database.machine_files`.
 
     :ivar directory: where stores keep their files. Unless a server sets it, the files stay in memory.
     :ivar on_trouble: called with the error when the store fails; see `Store`.

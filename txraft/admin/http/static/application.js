@@ -1,7 +1,9 @@
 // The page "Application": the machine's class, and the choice between its methods, its state and its tables.
 // The URL fragment selects the view, so the browser's Back button and bookmarks work.
 
-import { ask, byId, duration, isOperator, make, noAnswer, number, pause, showOthers, urlOf, write } from "./common.js";
+import {
+  ask, byId, duration, isOperator, isTyped, make, noAnswer, number, pause, showOthers, urlOf, write,
+} from "./common.js";
 import { showDoc } from "./forms.js";
 import { showMethods } from "./methods.js";
 import { showState } from "./state.js";
@@ -127,7 +129,8 @@ addEventListener("hashchange", showView);
 
 for (;;) {
   try {
-    [health, { methods: counts }] = await Promise.all([ask("/v1/health"), ask("/v1/counts")]);
+    const counted = isTyped ? ask("/v1/counts") : { methods: [] };
+    [health, { methods: counts }] = await Promise.all([ask("/v1/health"), counted]);
     if (!counts.length) await showFigures();
     else if (isOperator) describe().catch(reportError);
     lost = null;

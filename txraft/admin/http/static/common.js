@@ -6,6 +6,9 @@ export const byId = (id) => document.getElementById(id);
 /** False with the monitoring token, which can't change anything or see user data. The server marks the page. */
 export const isOperator = !("monitoring" in document.body.dataset);
 
+/** False if the state machine is a plugin, which has no methods and no parts. The server marks the page. */
+export const isTyped = !("plugin" in document.documentElement.dataset);
+
 /**
  * Return the URL of a path on this server, including any prefix that a proxy has added.
  * It is built from the origin, which has no credentials, because fetch rejects a URL that contains them.

@@ -3,7 +3,8 @@
 import { openChange } from "./change.js";
 import { showCharts } from "./charts.js";
 import {
-  ask, byId, capital, clock, duration, element, isOperator, number, pageOf, pause, showList, showOthers, write,
+  ask, byId, capital, clock, duration, element, isOperator, isTyped, number, pageOf, pause, showList, showOthers,
+  write,
 } from "./common.js";
 import { markJobsStale, showJobs } from "./jobs.js";
 
@@ -185,4 +186,4 @@ repeat("/v1/history", HISTORY_MS, (answer) => {
   showEvents();
 }, () => {}); // The health poll reports a lost connection.
 
-repeat("/v1/jobs", HISTORY_MS, showJobs, markJobsStale);
+if (isTyped) repeat("/v1/jobs", HISTORY_MS, showJobs, markJobsStale);

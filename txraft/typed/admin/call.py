@@ -83,7 +83,7 @@ def _print(screen: Screen, data: bytes | bytearray, may_indent: bool = True) -> 
     with contextlib.suppress(RecursionError, msgspec.DecodeError):
         is_long = may_indent and screen.is_terminal and len(data) > shutil.get_terminal_size().columns * 0.8
         data = msgspec.json.format(data, indent=2 if is_long else 0)
-    screen.json_text(data.decode(errors="replace"))
+    screen.long_line(data.decode(errors="replace"), lambda piece, is_ascii: printable(piece, "\n", is_ascii))
 
 
 # -- call

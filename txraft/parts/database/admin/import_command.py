@@ -16,13 +16,13 @@ from txraft.admin import tables
 from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage, writing_files
 from txraft.admin.cli.screen import ProgressLine
-from txraft.admin.cli.sql import without_a_server
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.core.levels import Feature
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DatabaseError, TxraftError
+from txraft.parts.database.admin.command import without_a_server
 from txraft.storage.backup_file import open_backup
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.snapshot_file import SnapshotFileWriter, verify

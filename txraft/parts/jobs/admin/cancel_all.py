@@ -14,8 +14,8 @@ import time
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
-from txraft.admin.problems import choose_parts
 from txraft.errors import TxraftError
+from txraft.parts.admin.choice import choose_parts
 
 PAGE_JOBS = 1000
 """The most jobs that one request can list or cancel."""

@@ -1,12 +1,11 @@
 """Per-method call counts, error counts and run times of a typed class on one server, for the API and for Prometheus."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, TypedDict
 
-from txraft.admin.answers import MethodCount
-from txraft.interfaces import IMachineWithParts
+from txraft.admin.answers import Index, about
+from txraft.admin.http.route import Relay, Route
+from txraft.machine_extras import is_typed
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -16,6 +15,18 @@ _METRICS: dict[Literal["calls", "errors", "seconds"], str] = {
     "errors": "Runs of a method that raised an exception.",
     "seconds": "The time of a method's runs. It is sampled above 1,000 runs a second.",
 }
+
+
+class MethodCount(TypedDict):
+    name: Annotated[str, about("the method's name, including its part's path, such as mails.put")]
+    kind: Literal["command", "query"]
+    calls: Annotated[Index, about("number of runs on this server, including replays; every server runs every command")]
+    errors: Annotated[Index, about("runs that raised an exception")]
+    seconds: Annotated[float, about("total run time; estimated by sampling above 1,000 runs a second")]
+
+
+class Counts(TypedDict):
+    methods: Annotated[list[MethodCount], about("the active version's methods; empty without a typed class")]
 
 
 class MethodCounts:
@@ -28,13 +39,13 @@ class MethodCounts:
 
     def rows(self) -> list[MethodCount]:
         """Return the counts of each active method. Empty if the machine isn't a typed one."""
-        counts = getattr(self._machine, "counts", {}) if IMachineWithParts.providedBy(self._machine) else {}
+        counts = getattr(self._machine, "counts", {}) if is_typed(self._machine) else {}
         return [
             MethodCount(name=each.name, kind=each.kind, calls=each.calls, errors=each.errors, seconds=each.seconds)
             for each in counts.values()
         ]
 
-    def collect(self) -> Iterator[Metric]:
+    def collect(self) -> Iterator["Metric"]:
         """Yield the per-method counters. Called by `prometheus_client`."""
         from prometheus_client.core import CounterMetricFamily
 
@@ -44,3 +55,15 @@ class MethodCounts:
             for row in rows:
                 family.add_metric([row["name"], row["kind"]], row[key])
             yield family
+
+
+ROUTES = (
+    Route(
+        "/v1/counts",
+        "counts",
+        Relay.NEVER,
+        "Return the calls, errors and time of each method of a typed class, since this server's start.",
+        Counts,
+        lambda ops, _: Counts(methods=MethodCounts(ops.node.machine).rows()),
+    ),
+)

@@ -133,27 +133,31 @@ class PortClient:
 
     def put_job(self, body: Answer) -> Deferred[Answer]:
         """Queue a job. The client's session prevents a retry from queueing it twice."""
-        return Deferred.fromCoroutine(self._request(lambda parts: parts.put(**body), self._timeout_s, 0))
+        from txraft.parts.jobs.admin.requests import JobRequests
+
+        return Deferred.fromCoroutine(self._request(lambda way: JobRequests(way).put(**body), self._timeout_s, 0))
 
     def lock(self, action: str, body: Answer, attempt_s: float, patience_s: float) -> Deferred[Answer]:
         """Send a lock request, such as acquire or renew. See `AdminClient.lock`."""
-        limit_s = max(attempt_s, patience_s)
-        return Deferred.fromCoroutine(self._request(lambda parts: parts.lock(action, **body), limit_s, patience_s))
+        from txraft.parts.locks.admin.requests import LockRequests
 
-    async def _request(self, request: Callable[[Any], Awaitable[Answer]], limit_s: float, patience_s: float) -> Answer:
+        limit_s = max(attempt_s, patience_s)
+        return Deferred.fromCoroutine(
+            self._request(lambda way: LockRequests(way).lock(action, **body), limit_s, patience_s)
+        )
+
+    async def _request(self, request: Callable[[Any], Awaitable[Any]], limit_s: float, patience_s: float) -> Any:
         """
-        Call `request` with a `PartRequests` that uses the client port, and turn a `Refusal` into an `ErrorResponse`.
+        Call `request` with a `Transport` that uses the client port, and turn a `Refusal` into an `ErrorResponse`.
 
         :param limit_s: the timeout for each call to the cluster.
         :param patience_s: how long to keep retrying if the session has expired or the outcome is unknown.
         """
-        from txraft.admin.part_requests import PartRequests
-
         give_up_at = self._clock.seconds() + patience_s
         while True:
             try:
                 self._methods = self._methods or await self._active_methods(limit_s)
-                return await request(PartRequests(_PortTransport(self._send, self._methods, limit_s)))
+                return await request(_PortTransport(self._send, self._methods, limit_s))
             except Refusal as error:
                 if not isinstance(error, OutcomeUnknown | SessionExpired) or self._clock.seconds() >= give_up_at:
                     kind = next(kind for of, kind in _KINDS.items() if isinstance(error, of))
@@ -175,7 +179,7 @@ class PortClient:
 
 @attrs.frozen
 class _PortTransport:
-    """Sends part requests over the client port. Implements `txraft.admin.part_requests.Transport`."""
+    """Sends part requests over the client port. Implements `requests.Transport`."""
 
     _send: Send
     methods: Mapping[str, MethodInfo]

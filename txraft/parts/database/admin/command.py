@@ -9,12 +9,13 @@ import os
 from collections.abc import Iterator, Sequence
 
 from txraft.admin import tables
-from txraft.admin.cli import connection, sql_writing
+from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
 from txraft.errors import DatabaseFailed, TxraftError
+from txraft.parts.database.admin import writing
 
 MAX_CELL = 200
 """The maximum number of characters of a value in a table cell. `--json` shows the whole value."""
@@ -43,7 +44,7 @@ def add_sql_arguments(parser: argparse.ArgumentParser) -> None:
         type=connection.seconds_in,
         metavar="SECONDS",
         help="with --write: how much CPU time the statements may take; the servers are blocked while they run "
-        f"(default: 1, or {sql_writing.DRY_RUN_S} for a dry run)",
+        f"(default: 1, or {writing.DRY_RUN_S} for a dry run)",
     )
     add(
         "--from",
@@ -63,7 +64,7 @@ def sql(options: argparse.Namespace) -> int:
     if statement is not None and any("\ud800" <= each <= "\udfff" for each in statement):
         raise WrongUsage("the statement isn't valid UTF-8; write bytes as a blob, such as x'ff'")
     if options.write:
-        return sql_writing.write(options)
+        return writing.write(options)
     return connection.run(options, lambda client, screen: run_statement(client, screen, statement))
 
 

@@ -16,10 +16,10 @@ from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 
 from txraft.client.driver import Driver, Link, Timer
+from txraft.client.embedded.own_reads import OwnReads
 from txraft.frontend import ConnectionFactory
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
-from txraft.server.embedded.own_reads import OwnReads
 
 CallSoon = Callable[[Callable[[], None]], Timer]
 

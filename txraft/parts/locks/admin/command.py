@@ -22,16 +22,17 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
-from txraft.admin.cli import client_port, connection
-from txraft.admin.cli.client_port import Client
+from txraft.admin.cli import connection
 from txraft.admin.cli.connection import duration
 from txraft.admin.cli.screen import Screen
-from txraft.admin.cli.watchdog import ENDING, PASSED_ON, Outcome, Watchdog, now, raise_signal
 from txraft.admin.client.admin_ports import PAUSE_S
 from txraft.admin.client.asking import Answer
 from txraft.admin.problems import NoAnswer, has_timed_out
 from txraft.config.sources import TOKEN_VARIABLE
 from txraft.errors import TxraftError
+from txraft.parts.admin import client_port
+from txraft.parts.admin.client_port import Client
+from txraft.parts.locks.admin.watchdog import ENDING, PASSED_ON, Outcome, Watchdog, now, raise_signal
 
 BUSY, LOST, FAILED, NOT_EXECUTABLE, NOT_FOUND = range(123, 128)
 """Exit statuses. The last three mean the same as for `env` and `timeout`."""
@@ -305,7 +306,7 @@ class _LockedRun:
         """Try to claim the current --once-per period. Return whether this process gets to run the command."""
         fields = {"claim": self._claim, "period_ms": _ms(self._options.once_per)}
         answer = await self._ask("once", self._options.timeout, **fields, owner=self._owner)
-        if not answer["is_turn"] and self._options.give_back and answer.get("is_recorded"):
+        if not answer["is_turn"] and self._options.give_back and answer["is_recorded"]:
             answer = await self._wait_for_failure(fields)
         self._turn = answer if answer["is_turn"] else {}
         return bool(self._turn)
@@ -399,7 +400,8 @@ class _LockedRun:
             await self._ask("finish", patience_s, claim=self._claim, status=_as_shell(status), give_back=give_back)
         elif self._turn and give_back:
             self._screen.say(
-                "the failed run counts for this period; --give-back needs this release of txraft on all servers"
+                "the failed run counts for this period, because your subclass of Locks replaces `once` or "
+                "`finish_once`; for --give-back, give these methods the parameters that they have in Locks"
             )
 
     def _ask(self, what: str, patience_s: float, **fields: Any) -> Deferred[Answer]:

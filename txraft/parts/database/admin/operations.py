@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from twisted.internet.defer import Deferred
 
-from txraft.admin.answers import SkippedCascade, SqlRows, SqlTable, SqlTables, SqlWritten
+from txraft.admin.operations.operations import Operations
+from txraft.admin.operations.watching import for_caller
 from txraft.admin.problems import WALL_PER_CPU, BadRequest, CallUnknown, SlowStatement
 from txraft.errors import DatabaseError, OutcomeUnknown, Refusal
-from txraft.frontend import Host
-from txraft.interfaces import IMachineWithParts
+from txraft.machine_extras import is_typed
+from txraft.parts.database.admin.answers import SkippedCascade, SqlRows, SqlTable, SqlTables, SqlWritten
 
 if TYPE_CHECKING:
     from txraft.parts.database.trial import Tried
@@ -32,28 +33,17 @@ class Sql:
     """
     Gives operators SQL access to one server's database. The coroutines fail like `Host.read`, or with `BadRequest`.
 
-    `txraft.parts` is imported lazily, so that only a server with a typed class loads it.
+    The database's modules are imported lazily, because a server without one answers these requests, too.
     """
 
-    def __init__(
-        self,
-        host: Host,
-        machine: object,
-        in_child: Callable[[Callable[[float], bytes], str, float], Deferred[bytes]],
-        is_rolling: Callable[[], bool],
-    ) -> None:
-        """
-        :param in_child: runs a slow statement in a forked child. Its arguments are `work`, `statement` and
-            `min_limit_s` of `SlowQueries.run`.
-        :param is_rolling: returns whether a rollout is in progress; see `Deployments.is_rolling`.
-        """
-        self._host, self._machine, self._in_child = host, machine, in_child
-        self._is_rolling = is_rolling
+    def __init__(self, operations: Operations) -> None:
+        self._host, self._machine = operations.host, operations.node.machine
+        self._slow_queries, self._is_rolling = operations.node.slow_queries, operations.node.inspector.is_rolling
 
     async def tables(self) -> SqlTables:
         """Return the tables and views. There are none if the machine has no database."""
         limit = self._host.settings.max_command_bytes
-        if not IMachineWithParts.providedBy(self._machine):
+        if not is_typed(self._machine):
             return SqlTables(part=None, tables=[], max_command_bytes=limit)
         await self._host.read_many(())
         from txraft.parts.database import operators
@@ -173,6 +163,10 @@ class Sql:
             raise BadRequest(tried.problem)
         return tried
 
+    def _in_child(self, work: Callable[[float], bytes], statement: str, min_limit_s: float) -> Deferred[bytes]:
+        """Run a slow statement in a forked child. See `SlowQueries.run`."""
+        return for_caller(self._slow_queries.run(work, statement, min_limit_s=min_limit_s))
+
     def _require_no_deployment(self, machine: Any) -> None:
         """
         Refuse a schema change during a deployment or migration, since the new class was checked against the current
@@ -196,7 +190,7 @@ class Sql:
         Wait until the machine has applied every acknowledged write, and return the machine. Use the result before the
         next `await`, since the state may change after that.
         """
-        if not IMachineWithParts.providedBy(self._machine):
+        if not is_typed(self._machine):
             raise BadRequest("this cluster's state machine has no Database; see docs/database.md")
         await self._host.read_many(())
         return self._machine

@@ -10,15 +10,17 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
-from txraft.typed.model.machine import Machine
-
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from txraft.errors import FatalError
+    from txraft.features import Machine
+
+TIMEOUT_S = 30.0
+"""How long a call may take, unless the user says otherwise."""
 
 F = TypeVar("F")
-Own = TypeVar("Own", bound=Machine)
+Own = TypeVar("Own", bound="Machine")
 P = ParamSpec("P")
 R = TypeVar("R")
 

@@ -12,13 +12,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from txraft.admin import tables
-from txraft.admin.cli import client_port, connection
-from txraft.admin.cli.cancel_all import cancel_all
+from txraft.admin.cli import connection
 from txraft.admin.cli.connection import duration
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.asking import Answer, problem_in
 from txraft.errors import TxraftError
+from txraft.parts.admin import client_port
+from txraft.parts.jobs.admin.cancel_all import cancel_all
 
 MAX_COLUMNS = 60
 """The maximum number of characters of a name, payload or error in a table cell. `--json` shows more."""

@@ -21,6 +21,7 @@ from txraft.node import RaftNode
 from txraft.node.forking import Forker, IForker, Job
 from txraft.node.reason import Reason
 from txraft.util.clock import Periodic
+from txraft.util.exiting import can_fork
 
 if TYPE_CHECKING:
     from txraft.typed.model.stores import Files, Store
@@ -38,9 +39,19 @@ INLINE_S = 0.05
 """The time limit for the index check on a server that can't fork, where the check blocks the reactor."""
 
 
-def files_of(machine: object) -> Files | None:
-    """Return the `Files` object that manages a state machine's database files; None if it has no database."""
-    return cast("Files | None", extras_of(machine).txraft_files)
+def database_service(node: RaftNode, directory: str, reactor: Any, silence_s: float) -> MultiService:
+    """
+    Return the parent service of a node whose machine has a `Database`, with the check of its indexes.
+
+    :param directory: where to keep the database's files.
+    :param silence_s: the check's forked child is killed if it reports no progress for this long.
+    """
+    files = cast("Files", extras_of(node.machine).txraft_files)
+    service = MachineFiles(files, directory, node, reactor)
+    check = IndexCheck(reactor, files, HoldingForker(reactor, silence_s, files) if can_fork() else None)
+    check.setServiceParent(service)
+    node.checks.append(check.reasons)
+    return service
 
 
 class MachineFiles(MultiService):

@@ -13,34 +13,29 @@ from typing import Any
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind
 from txraft.errors import ConfigError, StorageError, WrongVersion
-from txraft.server.check_class import edited_migrations
-from txraft.server.plan import Plan
 from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.lint.new_fields import require_equal_defaults
-from txraft.typed.plugin import TypedPlugin
 from txraft.typed.replica.offline_checks import active_schemas, require_fit
+from txraft.typed.startup.check_class import edited_migrations
 from txraft.typed.versions.advice import UnfitClass
 from txraft.typed.versions.migration import lineage_of, require_no_stripped_migration, skipped_migrations
 from txraft.typed.versions.schemas import Schema
 
 
-def check_new_version(plan: Plan) -> list[str]:
+def check_new_version(machine: Any, config: Config) -> list[str]:
     """
     Return a warning for each migration that won't run, and check a class whose version is higher than the active one.
 
     :raises ConfigError: the servers would give a new field different values, or the data needs a missing migration.
     """
-    config, plugin = plan.config, plan.plugin
-    if not isinstance(plugin, TypedPlugin):
-        return []
-    if not (active := _outdated_schemas(plugin.machine, config)):
+    if not (active := _outdated_schemas(machine, config)):
         # The server reports these errors itself when it starts.
         with contextlib.suppress(StorageError, OSError, ValueError):
-            if lineage_of(plugin.machine).migrations:
-                return [*edited_migrations(plugin.machine, config, _peek(config))]
+            if lineage_of(machine).migrations:
+                return [*edited_migrations(machine, config, _peek(config))]
         return []
-    running = lineage_of(plugin.machine).running(active, with_tables=False)
+    running = lineage_of(machine).running(active, with_tables=False)
     try:
         require_no_stripped_migration(running, active[""].version)
         require_equal_defaults(running, active)
@@ -50,19 +45,18 @@ def check_new_version(plan: Plan) -> list[str]:
     return [*skipped_migrations(running, active[""].version)]
 
 
-def update_advice(error: WrongVersion, plan: Plan) -> None:
+def update_advice(error: WrongVersion, machine: Any, config: Config) -> None:
     """
     Update the `UnfitClass` error that stopped a server, so that its advice applies to the last version in the log.
 
     The replay may have failed at an earlier version.
     """
-    config, plugin = plan.config, plan.plugin
-    if not (isinstance(error, UnfitClass) and isinstance(plugin, TypedPlugin)):
+    if not isinstance(error, UnfitClass):
         return
     with contextlib.suppress(StorageError, OSError, ValueError, WrongVersion):
         data = _peek(config)
         try:
-            require_fit(plugin.machine, data.first_chunk, data.entries(EntryKind.COMMAND))
+            require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         except UnfitClass as last:
             error.args, error.need, error.link, error.to_copy = last.args, last.need, last.link, last.to_copy
     error.config_file = config.file

@@ -19,11 +19,11 @@ from typing import Any
 
 import attrs
 
-from txraft.admin.cli.active_code import BY_GIT, ActiveCode, active_codes, find_active_code
-from txraft.admin.cli.copy_imports import ImportRewriter, with_optional_migrations
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.config.plugins import find_state_machine
 from txraft.errors import ConfigError, TxraftError
+from txraft.typed.admin.active_code import BY_GIT, ActiveCode, active_codes, find_active_code
+from txraft.typed.admin.copy_imports import ImportRewriter, with_optional_migrations
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.advice import copy_command

@@ -10,20 +10,20 @@ from __future__ import annotations
 import hashlib
 import mmap
 import zlib
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredLock, succeed
 
-from txraft.admin.answers import Called, Method, Methods, Parameter, Showing, StatePage, Watched
+from txraft import features
+from txraft.admin.answers import Showing
+from txraft.admin.operations.operations import Operations
 from txraft.admin.operations.watching import for_caller, watch_at_most
 from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound, NotShown, NotTyped, Raised
 from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
-from txraft.frontend import Host
-from txraft.interfaces import IMachineWithParts
-from txraft.node.forking import IForker
+from txraft.machine_extras import is_typed
+from txraft.typed.admin.answers import Called, Method, Methods, Parameter, StatePage, Watched
 
 if TYPE_CHECKING:
     from txraft.typed.json.description import MethodInfo
@@ -40,19 +40,11 @@ INLINE_BYTES = 64 << 10
 MAX_RESULT_BYTES = 16 << 20
 """The maximum size of a method result as JSON. Unlike the state, a result is sent in one piece."""
 
-CHILD_SILENCE_S = 60
-"""
-A forked child that reports no progress for this long is killed. Some steps, such as sorting a set, can't report any.
-"""
-
 MAX_WATCHES = 50
 """
 The maximum number of watch requests waiting on this server. Beyond this limit, callers are told to poll instead, so
 that they don't use up the admin port's connections.
 """
-
-KEPT_IDS = 1000
-"""The number of recent command `id`s that a server remembers, to detect repeated requests."""
 
 
 class _TooLarge(BaseException):
@@ -69,15 +61,15 @@ class Application:
     """
     Gives operators access to the typed class on one server. The coroutines fail like `Host.read`, or with `NotTyped`.
 
-    `txraft.typed` is imported lazily, so that only a server with a typed class loads it.
+    The rest of `txraft.typed` is imported lazily, because a plugin's server answers these requests, too.
     """
 
-    def __init__(self, host: Host, machine: object, forker: IForker | None) -> None:
-        """:param forker: runs large jobs in a forked child. If None, all work is done in this process."""
-        self._host, self._machine, self._forker = host, machine, forker
+    def __init__(self, operations: Operations) -> None:
+        self._host, self._machine, self._forker = operations.host, operations.node.machine, operations.forker
+        self._refuse_repeat = operations.refuse_repeat
+        operations.showing.append(self._progress)
         self._waiting: set[Callable[[Any], bool]] = set()
         """The `is_news` callback of each watch that is currently waiting."""
-        self._ids: deque[str] = deque(maxlen=KEPT_IDS)
         # A child may need as much memory as the server, so only one runs at a time.
         self._child = DeferredLock()
         self._written: memoryview | None = None
@@ -87,7 +79,7 @@ class Application:
         Wait until the machine has applied every acknowledged write, and return the machine. Use the result before the
         next `await`, since the state may change after that.
         """
-        if not IMachineWithParts.providedBy(self._machine):
+        if not is_typed(self._machine):
             name = self._host.status().machine.name
             advice = "redis-cli, such as with SCAN and GET" if name == "kv" else "its own client"
             raise NotTyped(
@@ -118,25 +110,18 @@ class Application:
 
     async def call(self, id: str = "", **request: Any) -> Called:
         """
-        Run a query, or run a command at most once. See `schema.Call` for the request.
+        Run a query, or run a command at most once. See `routes.Call` for the request.
 
         Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `Host.propose`.
         """
         method, call = await self._prepare(**request)
         if id and method.is_command:
-            self.refuse_repeat(id)
+            self._refuse_repeat(id)
         try:
             outcome = await (self._host.propose(call) if method.is_command else for_caller(self._host.read(call)))
         except OutcomeUnknown as error:
             raise CallUnknown(error) from None
         return Called(result_json=await self._result(method, outcome))
-
-    def refuse_repeat(self, id: str) -> None:
-        """Record a request's id, and raise `CallUnknown` if it has been seen recently."""
-        # A browser automatically resends a POST if a reused connection breaks.
-        if id in self._ids:
-            raise CallUnknown(OutcomeUnknown(0, "its request arrived twice, so the first answer may be lost"))
-        self._ids.append(id)
 
     async def watch(self, seen: str = "", wait_ms: int = 0, **request: Any) -> Watched:
         """
@@ -257,7 +242,7 @@ class Application:
         packed, _ = await self._run_job(path, if_small, in_child)
         return JsonFile(packed)
 
-    def progress(self) -> Showing | None:
+    def _progress(self) -> Showing | None:
         """Return the progress of the forked child that is encoding the state, or None if there is no such child."""
         written = self._written
         return Showing(done=written[0], total=written[1]) if written is not None and written[1] else None
@@ -302,19 +287,7 @@ class Application:
         replica = await self._replica()
         from txraft.typed.json.json_state import state_tree
 
-        if replica.transactions is None:
-            return state_tree(replica, {})
-        from txraft.parts.database.operators import database_path, tables
-
-        at = database_path(replica)
-        if at is None or (path and path[0].partition(".")[0] != at.partition(".")[0]):
-            return state_tree(replica, {})
-        return state_tree(replica, {at: {each.name: _instead_of_rows(each) for each in tables(replica)}})
-
-
-def _instead_of_rows(table: Any) -> str:
-    count = f"a {table.kind}" if table.rows is None else f"{table.rows:,} row{'' if table.rows == 1 else 's'}"
-    return f"{count}; use `raftctl sql`"
+        return state_tree(replica, {} if replica.transactions is None else features.tables_in_state(replica, path))
 
 
 def _apply(job: Job, tree: Mapping[str, Any], path: Sequence[str], spend: Spend) -> bytes:
