@@ -77,9 +77,9 @@ def _are_free(ports: Sequence[int]) -> bool:
     return True
 
 
-def environment(*extra_paths: os.PathLike[str] | str) -> dict[str, str]:
-    """In which this checkout is found, and `extra_paths` too. An imitation of macOS is passed on."""
-    paths = [ROOT, *extra_paths, *filter(None, [os.environ.get("TXRAFT_TEST_MACOS")])]
+def environment(*extra_paths: os.PathLike[str] | str, root: pathlib.Path = ROOT) -> dict[str, str]:
+    """In which this checkout is found, or `root`, and `extra_paths` too. An imitation of macOS is passed on."""
+    paths = [root, *extra_paths, *filter(None, [os.environ.get("TXRAFT_TEST_MACOS")])]
     return os.environ | {"PYTHONPATH": os.pathsep.join(map(os.fspath, paths))}
 
 
