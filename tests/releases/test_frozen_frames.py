@@ -279,7 +279,7 @@ def test_the_formats_of_0_14_keep_the_level_that_its_logs_record():
 
 
 def test_the_formats_of_0_15_keep_the_level_that_its_logs_record():
-    replayed = ["PARTS_REVISION_13", "SHARED_RANDOM", "DELAYED_SUCCESSORS", "CHANGED_QUERIES", "PAIRED_NAMESAKES"]
+    replayed = ["PARTS_REVISION_13", "SHARED_RANDOM", "DELAYED_SUCCESSORS", "PAIRED_NAMESAKES"]
     assert {getattr(Feature, name) for name in [*replayed, "CHOSEN_RETRIES", "STRUCTURAL_DEPTH"]} == {11}
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, query
-from txraft.core.levels import CURRENT, OLDEST_PEER, Level
+from txraft.core.levels import CURRENT, Level
 from txraft.errors import UpgradePending, WrongVersion
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.json.description import describe_machine
-from txraft.typed.replica.offline_checks import active_level, require_fit
+from txraft.typed.replica.offline_checks import require_fit
 from txraft.typed.state_machine import TypedStateMachine
 
 
@@ -134,17 +134,11 @@ def test_the_change_needs_a_higher_version(new):
         restored(type("Till", (new,), {"version": 1}), Log(OLD))
 
 
-def test_the_change_is_refused_until_all_members_have_the_release_but_a_backup_is_restored():
-    log = standby(CHANGED["removed"], level=Level.V0_14)
-    with pytest.raises(WrongVersion, match=r"a query \(report\) needs txraft 0\.15 on all members"):
-        log.replica.require_sound_edit(is_active=False, is_restore=False)
-    log.replica.require_sound_edit(is_active=False, is_restore=True)
-
-
-@pytest.mark.parametrize("level", [OLDEST_PEER, CURRENT])
-def test_a_check_without_a_server_finds_the_level(level):
-    log = standby(OLD, level=level)
-    assert active_level(None, enumerate(log.entries, 1)) == active_level(log.replica.snapshot()[0], []) == level
+def test_the_change_is_deployed_on_a_log_of_release_0_14():
+    log = deployed(CHANGED["swapped"], standby(OLD, level=Level.V0_14))
+    assert log.ask(CHANGED["swapped"].report, 2, 1) == "1 to 2"
+    with pytest.raises(UpgradePending, match="uses version 2 of Till"):
+        log.ask(OLD.report, 1, 2)
 
 
 def test_a_part_changes_its_query_with_its_own_version_or_that_of_its_owner():

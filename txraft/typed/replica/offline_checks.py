@@ -7,12 +7,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from txraft.errors import WrongVersion
-from txraft.typed.calls.prefixes import UPGRADE, is_upgrade
 from txraft.typed.model.machine import Machine
 from txraft.typed.replica.chunks import Head, heads
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import changes_of_version, require_log_fit
-from txraft.typed.versions.schemas import Schema, upgrades
+from txraft.typed.versions.schemas import Schema
 from txraft.typed.versions.stored_values import require_no_late_migration
 
 
@@ -71,13 +70,6 @@ def active_version(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) 
     first = head.in_force.schemas if head.in_force else {}
     *_, last = first, *(schemas for schemas, _ in changes_of_version(first, head.switches, log))
     return last[""].version if last else 0
-
-
-def active_level(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> int:
-    """Return the feature level that the log has reached, or 0 for a new cluster. See `require_fit`."""
-    active = _head_in(first_chunk).in_force
-    levels = (upgrades.decode(data[len(UPGRADE) :]).level for _, data in log if is_upgrade(data))
-    return int(max([active.level if active else 0, *levels]))
 
 
 def _head_in(first_chunk: bytes | None) -> Head:

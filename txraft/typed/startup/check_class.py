@@ -17,7 +17,7 @@ from txraft.storage.files import Syncs
 from txraft.storage.peeking import Peeked
 from txraft.storage.stopped import ReadOnlyFiles
 from txraft.typed.model.stores import fingerprinted
-from txraft.typed.replica.offline_checks import active_level, active_schemas, active_version, require_fit
+from txraft.typed.replica.offline_checks import active_schemas, active_version, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.edits import lost_fields, require_sound_edit, swapped_classes
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
@@ -60,8 +60,7 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
         if schemas and not is_active:
             require_same_meaning(lineage_of(machine), schemas)
         if schemas and not (data.is_backup or wrong_copy):
-            level = active_level(data.first_chunk, data.entries(EntryKind.COMMAND))
-            require_sound_edit(lineage_of(machine), schemas, level, is_active)
+            require_sound_edit(lineage_of(machine), schemas, is_active)
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
         facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""

@@ -19,7 +19,6 @@ from typing import Any
 
 import msgspec
 
-from txraft.core.levels import Feature
 from txraft.typed.calls.round_trip import has_untyped
 from txraft.typed.model.machine import extends_builtin_part, make
 from txraft.typed.model.parts import layout_of, state_of
@@ -34,7 +33,7 @@ from txraft.typed.versions.literals import changed_by, literals_of
 from txraft.typed.versions.migration import Lineage, Migration, reference_to
 from txraft.typed.versions.references import refers_to
 from txraft.typed.versions.run_migration import carried_by
-from txraft.typed.versions.schemas import Schema, changed_queries
+from txraft.typed.versions.schemas import Schema
 from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, record_for, recorded_in
 from txraft.util.fields import fields_of
 
@@ -43,40 +42,26 @@ _IF_UNRELATED = " (if the fields are unrelated, remove one and add the other in 
 _CONTAINERS = dict, list, tuple, set, frozenset, deque
 
 
-def require_sound_edit(lineage: Lineage, active: Mapping[str, Schema], level: int, is_active: bool) -> None:
+def require_sound_edit(lineage: Lineage, active: Mapping[str, Schema], is_active: bool) -> None:
     """
     Apply the rules that don't need the state. Don't call this for a backup that is being restored.
 
     :param active: the schemas at the end of a log.
-    :param level: the feature level that this log has reached.
     :param is_active: whether the class that runs under these schemas is the active code.
     :raises UnfitClass: a query can't change like this, the edit of a setting would have no effect, or an enum would be
         misread after a migration.
     """
     machine = lineage.class_for(active)
     if not is_active:
-        _require_queries_may_change(lineage, machine, active, level)
+        # Only `Need.MIGRATION_IF_DIRECT` is left, since `Lineage.running` has refused all other misfits.
+        if any(lineage.misfits(machine, active, None)):
+            raise lineage.refusal(machine, active)
         if names := edited_literals(machine, active):
             raise _without_effect(machine, names, "add a command that")
     while (migration := lineage.following(machine)) is not None:
         _require_enums_converted(migration)
         _require_literals_assigned(migration)
         machine = migration.new
-
-
-def _require_queries_may_change(lineage: Lineage, machine: Any, active: Mapping[str, Schema], level: int) -> None:
-    # Only `Need.MIGRATION_IF_DIRECT` is left, since `Lineage.running` has refused all other misfits.
-    if any(lineage.misfits(machine, active, None)):
-        raise lineage.refusal(machine, active)
-    # A switch can't wait for a member's upgrade without an outage, because the last old server has stopped by then.
-    if level < Feature.CHANGED_QUERIES and (names := changed_queries(active, lineage.schemas(machine))):
-        release = Feature.CHANGED_QUERIES.release
-        raise UnfitClass(
-            f"removing or changing a query ({', '.join(names[:MAX_PROBLEMS])}) needs txraft {release} on all members. "
-            f"First run the active code with txraft {release} on each member, and then deploy this class",
-            f"txraft {release} on all members first",
-            "docs/deploy.md#change-a-query",
-        )
 
 
 # -- settings
