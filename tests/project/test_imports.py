@@ -321,6 +321,13 @@ class ImportTests(SynchronousTestCase):
         self.assertEqual(found, commands | {"rollout.keys_of_one_host", "rollout.warn_of_keys"})
         self.assertEqual([name for name, _, text in modules() if re.search(r"inspector\.(_|server\b)", text)], [])
 
+    def test_the_operations_of_features_reach_the_machine_through_a_host(self) -> None:
+        """Like a plugin, they don't use the node, except to find the machine and to run an operator's slow SQL."""
+        texts = [text for name, _, text in modules() if is_in(name, LAYERS[3]) and "admin" in name.split(".")]
+        found = {used for text in texts for used in re.findall(r"\b(?:operations|ops)\.node\b[.\w]*", text)}
+        allowed = {"node.machine", "node.slow_queries", "node.inspector.is_rolling"}
+        self.assertEqual({each.partition(".")[2] for each in found}, allowed)
+
     @pytest.mark.gate
     def test_only_raftctl_names_the_package_of_raftctl_dev(self) -> None:
         """Even a string counts, since it could be imported."""

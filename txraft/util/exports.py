@@ -13,22 +13,24 @@ def export_on_demand(
     """
     Make the names in `homes`, and all submodules, lazily imported attributes of `package`.
 
-    Type checkers still need the imports, under `TYPE_CHECKING`. A running server must not import anything, since its
-    files may have been upgraded. So use this only for modules that a server either loads at startup, or never uses.
+    Type checkers still need the imports, under `TYPE_CHECKING`. A running server's files may have been upgraded, so
+    it must load at startup whatever it needs to apply entries and to serve clients.
 
     :param homes: maps each module to the space-separated names that it provides.
     :param as_if_imported: whether `dir(package)` and a submodule access such as `txraft.testing.world.cluster` load all
         of `homes`. Tools such as freezegun call `dir` on every module, so pass False if that could import unwanted
         libraries.
-    :param together: modules of `homes` whose names all become attributes at the first use of any of them.
+    :param together: modules of `homes` whose names all become attributes at the first use of any of them. `dir`
+        always lists these names.
     """
     space = vars(sys.modules[package])
     home_of = {name: home for home, names in homes.items() for name in names.split()}
+    group = [name for name, home in home_of.items() if home in together]
 
     def find(name: str) -> object:
         if name in home_of:
-            group = [each for each in home_of if home_of[each] in together] if home_of[name] in together else [name]
-            space.update({each: getattr(importlib.import_module(home_of[each]), each) for each in group})
+            for each in group if name in group else [name]:
+                space[each] = getattr(importlib.import_module(home_of[each]), each)
             return space[name]
         if name.isidentifier() and not name.startswith("__") and _import_if_present(path := f"{package}.{name}"):
             if as_if_imported:
@@ -42,8 +44,7 @@ def export_on_demand(
         return [*space]
 
     space["__getattr__"] = find
-    if as_if_imported:
-        space["__dir__"] = all_names
+    space["__dir__"] = all_names if as_if_imported else lambda: [*{*space, *group}]
 
 
 def _import_if_present(module: str) -> bool:

@@ -1,6 +1,7 @@
 """Servers, commands and programs load only what they use. Imports are most of their time to start."""
 
 import json
+import re
 import shutil
 import signal
 import sys
@@ -117,7 +118,7 @@ def test_the_server_of_a_plugin_loads_no_other_machine_even_for_an_operator(tmp_
         assert "/v1/locks/once" in answer("/v1/openapi.json")
         added = ours(modules_of_server(server, tmp_path)) - ours(loaded)
     packages = {"txraft.typed", "txraft.parts", *(f"txraft.parts.{name}" for name in ("database", "jobs", "locks"))}
-    assert {name for name in added if ".admin" not in name} == packages
+    assert {name for name in added if not re.match(r"txraft\.(typed|parts)[.\w]*\.admin\b", name)} == packages
     check(loaded, NEEDLESS_FOR_PLUGIN)
 
 
@@ -153,8 +154,18 @@ def test_the_command_for_a_part_loads_neither_that_part_nor_a_server(command, tm
 
 def test_the_first_part_that_a_program_names_loads_all_others(tmp_path):
     """A command that names a further part must not import anything."""
-    program = "import txraft.parts; txraft.parts.Database; assert {'Jobs', 'Slot'} <= {*dir(txraft.parts)}"
+    program = "import txraft.parts; txraft.parts.Database; assert {'Jobs', 'Slot'} <= {*vars(txraft.parts)}"
     check(modules_after(program, tmp_path), "txraft.client txraft.parts.jobs.working")
+
+
+def test_help_lists_the_parts_before_they_are_loaded(tmp_path):
+    program = "import txraft.parts; assert {'Database', 'Jobs', 'Locks'} <= {*dir(txraft.parts)}"
+    check(modules_after(program, tmp_path), MODEL)
+
+
+def test_the_type_hints_of_an_embedded_server_can_be_evaluated_without_typed_classes(tmp_path):
+    program = "import txraft, typing; [*map(typing.get_type_hints, [txraft.serve, txraft.RaftService.__init__])]"
+    check(modules_after(program, tmp_path), "txraft.client txraft.typed")
 
 
 def test_in_memory_loads_neither_the_simulator_nor_a_server(tmp_path):

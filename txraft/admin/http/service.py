@@ -174,7 +174,8 @@ class AdminResource(Resource):
     isLeaf = True
     known_paths = "see / for the web page, and /v1/openapi.json for the API"
     make_endpoints = staticmethod(service_endpoints)
-    has_features = True
+    _may_add_features = True
+    """Whether the routes of features belong to this port, but haven't been loaded yet."""
 
     def __init__(self, operations: Operations, gate: Gate, clock: IReactorTime, bandwidth: int) -> None:
         """:param bandwidth: the limit for each download, in bytes per second. 0 means no limit."""
@@ -184,7 +185,7 @@ class AdminResource(Resource):
         self.gate = gate
         self._methods_by_path: dict[bytes, dict[str, Endpoint]] = {}
         self._add(self.make_endpoints(operations))
-        self._operations, self._lacks_features = operations, self.has_features
+        self._operations = operations
         if is_typed(operations.node.machine):
             self._add_features()
         self.pending: dict[Request, None] = {}
@@ -197,15 +198,9 @@ class AdminResource(Resource):
             self._methods_by_path.setdefault(endpoint.path.encode(), {})[endpoint.method] = endpoint
 
     def _add_features(self) -> None:
-        if self._lacks_features:
+        if self._may_add_features:
             self._add(api_endpoints(self._operations, features.routes()))
-            self._lacks_features = False
-
-    def _methods_at(self, path: bytes) -> dict[str, Endpoint]:
-        """Return a path's endpoints by method. A plugin's server loads the features' routes only if it needs them."""
-        if path not in self._methods_by_path and path.startswith(b"/v1/"):
-            self._add_features()
-        return self._methods_by_path.get(path, {})
+            self._may_add_features = False
 
     def render(self, request: Request) -> int:
         """Start handling `request`. The response is sent asynchronously."""
@@ -250,7 +245,7 @@ class AdminResource(Resource):
         """
         Return the body size limit for a request whose headers have arrived. Only an operator can exceed the default.
         """
-        endpoint = self._methods_at(path).get("POST")
+        endpoint = self._methods_by_path.get(path, {}).get("POST")
         limit = endpoint.max_body_bytes if endpoint else MAX_BODY_BYTES
         return limit if limit > MAX_BODY_BYTES and self.gate.is_operator(request) else MAX_BODY_BYTES
 
@@ -289,9 +284,13 @@ class AdminResource(Resource):
                 waiter.callback(None)
 
     def _handle(self, request: Request) -> AnyResponse | Deferred[Any]:
-        methods = self._methods_at(request.path)
-        self._check(request, is_open=bool(methods) and all(each.is_open for each in methods.values()))
-        if not methods:
+        methods = self._methods_by_path.get(request.path)
+        self._check(request, is_open=methods is not None and all(each.is_open for each in methods.values()))
+        if methods is None and request.path.startswith(b"/v1/"):
+            # A plugin's server loads these routes only if somebody asks for one.
+            self._add_features()
+            methods = self._methods_by_path.get(request.path)
+        if methods is None:
             path = request.path.decode("latin-1")[:80]
             raise NotFound(f"unknown path {path!r}; {self.known_paths}")
         # Twisted leaves out the body of the response to HEAD.
@@ -310,7 +309,7 @@ class AdminResource(Resource):
         problem = problem_of(error)
         if problem.code == "internal_error":
             _log.failure("a request failed", Failure(error))
-        methods = self._methods_at(request.path)
+        methods = self._methods_by_path.get(request.path)
         if methods:
             return next(iter(methods.values())).render_problem(problem)
         return (json_problem if request.path.startswith(b"/v1") else text_problem)(problem)
@@ -321,7 +320,7 @@ class MetricsResource(AdminResource):
 
     known_paths = "this port has only /livez, /readyz and /metrics"
     make_endpoints = staticmethod(probe_endpoints)
-    has_features = False
+    _may_add_features = False
 
     def __init__(self, operations: Operations, clock: IReactorTime) -> None:
         super().__init__(operations, Gate(frozenset(), operations.is_member, None), clock, bandwidth=0)

@@ -13,7 +13,7 @@ import contextlib
 import os
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
@@ -50,9 +50,12 @@ from txraft.util.system import IS_WINDOWS, needs_wsl
 if TYPE_CHECKING:
     from txraft.features import Machine, OwnClient
 
+    Served = type[Machine] | IStateMachinePlugin
+else:
+    Served = type | IStateMachinePlugin
+
 R = TypeVar("R")
 Path = str | os.PathLike[str]
-Served: TypeAlias = "type[Machine] | IStateMachinePlugin"
 
 POLL_S = 0.1
 """How often a web or pool worker process checks whether the worker that runs the server has exited."""

@@ -14,7 +14,7 @@ from txraft.typed.admin import answers
 from txraft.typed.admin.application import Application
 
 
-class _Call(Fields):
+class _MethodAndArguments(Fields):
     method: Annotated[str, about("a command or query, such as deposit or mails.put")]
     arguments: Annotated[dict[str, Any], about("values by name")] | UnsetType = UNSET
     positional: Annotated[list[str], about("positional arguments, in command-line form")] | UnsetType = UNSET
@@ -22,7 +22,7 @@ class _Call(Fields):
     json_texts: Annotated[dict[str, str], about("arguments by name, each as a JSON-encoded string")] | UnsetType = UNSET
 
 
-class Call(_Call):
+class Call(_MethodAndArguments):
     """
     Each argument may be in any one of the four argument fields. docs/json.md gives each type's JSON and text form.
     """
@@ -30,7 +30,7 @@ class Call(_Call):
     id: Annotated[str, Meta(max_length=64), about("unique; this server won't run a command with a repeated id")] = ""
 
 
-class Watch(_Call):
+class Watch(_MethodAndArguments):
     seen: Annotated[str, about("the digest in the last answer")] = ""
     wait_ms: Annotated[int, Meta(ge=0, le=30_000), about("how long to wait for a changed result")] = 10_000
 
