@@ -32,6 +32,7 @@ from txraft import Machine, query
 from txraft import command as machine_command
 from txraft.client import AsyncClient
 from txraft.errors import CannotStart, OutcomeUnknown, Stopped, StorageError, Unavailable
+from txraft.frontend import Host
 from txraft.server.embedded.embedding import LoopReactor, RaftService
 
 pytestmark = pytest.mark.process
@@ -203,7 +204,8 @@ def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path:
             assert await servers[0].call(Bank.deposit, "bob", 1) == 1
             [leader] = [server for server in servers if server.node.status().role == "leader"]
             assert await leader.call(Bank.deposit, "bob", 1) == 2
-            assert "this program" in [each.address for each in leader._service._own_port._factory.connections]
+            [port] = [host.ports[0] for part in leader._service._made.parts for host in part if isinstance(host, Host)]
+            assert "this program" in [each.address for each in port.factory.connections]
             logged = leader.node.raft.log.last_index
             pending = asyncio.gather(*(leader.call(Bank.deposit, "ann", 1) for _ in range(50)))
             while leader.node.raft.log.last_index == logged:
