@@ -35,6 +35,7 @@ from txraft.typed.calls.methods import encode_call, encode_result, signature_of
 from txraft.typed.model import hooks
 from txraft.typed.model.machine import attributes_of
 from txraft.typed.model.transactions import Undo
+from txraft.typed.undo.saving import watch
 
 
 def run(jobs: Jobs, error: str | None = None, queue: str = "") -> object:
@@ -972,18 +973,20 @@ def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, 
 
     monkeypatch.setattr(hooks, "_report", lambda *_: None)
     rng, shop, used = random.Random(seed), Shop(), set()
-    jobs, undo = shop.jobs, Undo([vars(shop), vars(shop.jobs)])
-    vars(jobs).update(_txraft_revision=revision, _txraft_undo=undo)
+    jobs, undo = shop.jobs, Undo([shop, shop.jobs])
+    jobs._txraft_revision = revision
     shop.elapsed = timedelta()
     marks = "prefetched", "singles", "cancelled", "quiet", "batches", "watchers"
     for _ in range(300):
         for _ in range(2):
             random_step(jobs, rng)
-        before, savepoint = exact_state(), undo.begin()
+        watch(undo, Shop)
+        before = exact_state()
+        undo.begin()
         for _ in range(rng.choice([1, 2, 12])):
             random_step(jobs, rng)
             used |= {each for each in marks if vars(jobs)[f"_Jobs__{each}"]}
-        undo.rollback(savepoint)
+        undo.rollback()
         assert exact_state() == before
         jobs.check()
     assert used == {1: set(), 2: {*marks}, 3: {*marks} - {"watchers"}}[revision]
@@ -991,12 +994,13 @@ def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, 
 
 def test_a_rollback_in_a_long_queue_is_quick_and_keeps_each_order_that_counts() -> None:
     jobs = Jobs()
-    undo = vars(jobs)["_txraft_undo"] = Undo([vars(jobs)])
+    undo = vars(jobs)["_txraft_undo"] = Undo([jobs])
     for number in range(2500):
         jobs.put(number, key=str(number), attempts=1)
     for _ in range(1200):
         jobs.fail(*astuple(jobs.claim("w"))[:2], "oops")
-    before, savepoint = state_of(jobs), undo.begin()
+    before = state_of(jobs)
+    undo.begin()
     jobs.cancel(1300), jobs.drop(7), jobs.retry(5), jobs.finish(*astuple(jobs.claim("w"))[:2]), jobs.retry_all()
-    assert lines_of(lambda: undo.rollback(savepoint)) < 100 * 1200
+    assert lines_of(undo.rollback) < 100 * 1200
     assert (state_of(jobs), [*jobs._queues[""].failed]) == (before, [*range(1, 1201)])

@@ -338,7 +338,7 @@ def test_a_watch_gets_no_answer_from_a_state_before_its_own(world):
 def take_17_ms(world):
     """Let each query move the leader's clock, as a busy thread would. Return the gaps between its messages."""
     server, gaps, clock = world.cluster.servers[world.id], [], world.node._clock
-    spent, seconds, query, send = [0.0, 0.0], clock.seconds, server.machine._run, world.node._transport.send
+    spent, seconds, query, send = [0.0, 0.0], clock.seconds, server.machine._read, world.node._transport.send
 
     def slowly(request, is_command):
         spent[0] += 0 if is_command else 0.017
@@ -349,7 +349,7 @@ def take_17_ms(world):
         spent[1] = spent[0]
         send(receiver, message)
 
-    clock.seconds, server.machine._run, world.node._transport.send = lambda: seconds() + spent[0], slowly, sending
+    clock.seconds, server.machine._read, world.node._transport.send = lambda: seconds() + spent[0], slowly, sending
     return gaps
 
 

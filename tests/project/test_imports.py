@@ -29,7 +29,7 @@ RULES = {
     "features": "api client.embedded kv parts typed util.exports",
     "errors": "",
     "reason_codes": "",
-    "user_code": "errors util.patches util.system",
+    "user_code": "util.written errors util.patches util.system",
     "user_code.tracer": "config_values user_code util.breakpoints util.patches",
     "source_check": "errors machine_extras user_code util.decorators util.fields",
     "machine_extras": "user_code",
@@ -65,7 +65,7 @@ RULES = {
     "typed.startup": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed user_code",
     "typed": "core.levels errors formats.sentences interfaces machine_extras source_check user_code util.decorators "
     "util.development util.duplicates util.durations util.fields util.real_time util.records util.replay util.signals "
-    "util.tracebacks",
+    "util.patches util.tracebacks util.written",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",
@@ -378,8 +378,9 @@ class ImportTests(SynchronousTestCase):
 
     @pytest.mark.gate
     def test_nothing_turns_bytes_into_code(self) -> None:
-        """T09"""
-        self.assertEqual({name: found for name, tree, _ in modules() if (found := forbidden(tree))}, {})
+        """T09. `twins` compiles only the source of the user's imported modules."""
+        found = {name: {it.split()[0] for it in each} for name, tree, _ in modules() if (each := forbidden(tree))}
+        self.assertEqual(found, {"txraft.typed.undo.twins": {"compile()"}})
 
     @pytest.mark.gate
     def test_no_test_file_imports_another(self) -> None:

@@ -15,6 +15,7 @@ from txraft.storage.backup_file import open_backup
 from txraft.typed.model.machine import REPLICAS, Machine, is_machine
 from txraft.typed.replica.chunks import is_typed_snapshot
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.undo.plain_objects import prepare
 from txraft.typed.versions.edits import require_same_fields
 from txraft.typed.versions.migration import lineage_of, require_no_stripped_migration
 from txraft.typed.versions.stored_values import require_no_late_migration, require_same_meaning
@@ -53,6 +54,7 @@ def load_backup(machine: Any, path: str | os.PathLike[str], options: dict[str, s
         replica.transactions.serve(False)
     # Otherwise, the object's random numbers would depend on when the replica is collected.
     del REPLICAS[id(replica.machine)]
+    prepare(replica.machine)
     return replica.machine
 
 

@@ -71,7 +71,7 @@ def skip_cancelled(
     """Pop cancelled jobs from the top of the heap of the queue `name`. The whole heap has `count` of them."""
     heap, undo = queue.waiting, part._txraft_undo
     while count and heap[0][1] not in jobs:
-        undo.heappop(heap)
+        changes.heappop(part, heap)
         count -= 1
     if count:
         undo.item(cancelled, name)

@@ -20,6 +20,7 @@ from txraft.typed.calls.methods import signature_of
 from txraft.typed.calls.wire import MAX_RESULT_BYTES, digest
 from txraft.typed.replica.scheduler import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.undo.plain_objects import prepare
 
 MAX_ROUNDS = 10_000
 """The limit on wake-ups and leader commands at one point in time, to detect a machine that never settles."""
@@ -51,6 +52,8 @@ class Replica:
         self._is_serving = False
         if self.typed.transactions is not None:
             self.typed.transactions.direct = self._run_direct
+        else:
+            prepare(self.typed.machine)
         with self._serving():
             self._settle()
 
@@ -84,6 +87,8 @@ class Replica:
     def _serving(self) -> Iterator[None]:
         """Run the machine as a server does. Outside of this block, a test may use it like an ordinary object."""
         with self.lock:
+            if (undo := self.typed.undo) is not None and not undo.depth:
+                undo.orders.clear()  # The test may have deleted keys directly.
             if self._is_serving or (transactions := self.typed.transactions) is None:
                 yield
                 return

@@ -11,7 +11,7 @@ import copy
 from typing import Any
 
 from txraft.typed.model.machine import ARGUMENTS, Machine, Unsaved, attributes_of, part_types
-from txraft.typed.model.scope import Scope, entered
+from txraft.typed.model.scope import drawing_from, entered
 from txraft.typed.values.encoding import Codec
 
 
@@ -22,7 +22,7 @@ def redraw(part: Machine, kind: Any) -> None:
     An attribute that the user's code changed after `__init__` stays as it is. `kind` is the part's annotation.
     """
     args, kwargs = vars(part).get(ARGUMENTS, Unsaved()).value or ((), {})
-    with entered(Scope()):
+    with entered(drawing_from(None)):
         public = type(part)(*args, **kwargs)
     _replace_unchanged(part, public, type(part)(*args, **kwargs), kind)
 

@@ -23,12 +23,15 @@ class Scope(NamedTuple):
 
     :ivar level: the feature level that the cluster has logged.
     :ivar shared: those of `now`, `elapsed` and `random` that all machines except `machine` read from `source`.
+    :ivar is_replicated: whether the code changes a cluster's state, as a command or a migration does. A command that
+        it calls is then an ordinary method, and begins no transaction.
     """
 
     level: int = CURRENT
     shared: tuple[str, ...] = ()
     source: object = None
     machine: object = None
+    is_replicated: bool = False
 
     @property
     def is_local(self) -> bool:
@@ -46,7 +49,8 @@ RUNNING = _Running()
 
 def drawing_from(generator: Random | None) -> Scope:
     """Return the scope in which all machines share `generator`. With None, each has its own, as a plain object does."""
-    return Scope() if generator is None else Scope(CURRENT, ("random",), SimpleNamespace(random=generator))
+    shared = () if generator is None else ("random",)
+    return Scope(CURRENT, shared, SimpleNamespace(random=generator), is_replicated=True)
 
 
 @contextlib.contextmanager

@@ -51,8 +51,8 @@ class Sources:
         """Adopt the machine that now holds the state, and the secret and the level of the cluster's active version."""
         self.secret, level = (active.secret, active.level) if active else (b"", 0)
         shared = ("random",) if level >= Feature.SHARED_RANDOM else ()
-        self.scope = Scope(level, shared, _Others(self, machine, "others"), machine)
-        self.timer_scope = Scope(level, shared, _Others(self, machine, "others wake"), machine)
+        self.scope = Scope(level, shared, _Others(self, machine, "others"), machine, is_replicated=True)
+        self.timer_scope = Scope(level, shared, _Others(self, machine, "others wake"), machine, is_replicated=True)
         self.local_scope = Scope(level, ENTRY_ATTRIBUTES, machine, machine)
 
     def initial_random(self) -> Random | None:

@@ -1,10 +1,10 @@
-"""Executes what is particular to a replica with a `Database`: transactions, slow queries and operators' SQL."""
+"""Executes what is particular to a replica with a `Database`: slow queries and operators' SQL."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -12,44 +12,16 @@ from txraft.errors import DatabaseError, DatabaseFailed, Stopped
 from txraft.machine_extras import Unfinished
 from txraft.typed.calls.methods import encode_error, has_failed, name_of_call
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
-from txraft.typed.counts import Count
-from txraft.typed.model.parts import LEADER
-from txraft.typed.model.stores import Transactions
+from txraft.typed.model.stores import Store, Transactions
 from txraft.typed.versions.schemas import ActiveVersion
 from txraft.typed.versions.scripts import Script, after_script, digest_of_tables
 
 if TYPE_CHECKING:
     from txraft.typed.state_machine import TypedStateMachine
 
-CarryOut = Callable[[bytes, bool], bytes]
-"""Executes an encoded call, as a command if the flag is set, and returns its encoded result or exception."""
-Fail = Callable[[BaseException, Count | None], bytes]
-"""Counts and encodes a call's exception."""
 
-
-def transact(replica: TypedStateMachine, carry_out: CarryOut, fail: Fail, data: bytes, as_command: bool) -> bytes:
-    """Execute a call on a machine with a `Database`: a command in a transaction, or a query with a timeout."""
-    transactions: Any = replica.transactions
-    if not as_command:
-        return _read(replica, transactions, carry_out, data)
-    savepoint = transactions.begin()
-    try:
-        outcome = carry_out(data, True)
-        if not has_failed(outcome):
-            transactions.commit()
-            return outcome
-    except DatabaseError as error:
-        # The commit failed: the database is too large, or a deferred constraint is violated.
-        outcome = fail(error, replica.counts.get(name_of_call(data).removeprefix(LEADER)))
-    except BaseException:
-        transactions.rollback(savepoint)
-        raise
-    transactions.rollback(savepoint)
-    return outcome
-
-
-def _read(replica: TypedStateMachine, transactions: Transactions, carry_out: CarryOut, request: bytes) -> bytes:
-    store = transactions.store
+def read(replica: TypedStateMachine, store: Store, carry_out: Callable[..., bytes], request: bytes, _: bool) -> bytes:
+    """Answer a query within the database's time limit. `carry_out` executes it, and encodes its result or exception."""
     store.begin_query()
     try:
         outcome = carry_out(request, False)

@@ -355,7 +355,7 @@ class Attempt:
         if level < Feature.SHARED_RANDOM:
             # `new` gets the same sequence from its replica.
             old.random = random(seed)
-            return Scope(level)
+            return Scope(level, is_replicated=True)
         # Without a cluster, as in `raftctl import`, all migrations have the position of the last command.
         kind, seed = self._migration.new, f"migration {self._active.schema.version} {seed}"
         set_state(new, state_of(make(kind, random(f"init {seed}")), kind))

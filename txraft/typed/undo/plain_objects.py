@@ -1,0 +1,92 @@
+"""
+Makes each command of a plain object a transaction, as it is on a server, so that a unit test tells the truth.
+
+No server is there to begin the transaction, so the command does it: its twin has the role `Role.COMMAND`. If the
+method isn't the user's rewritten function, as under a library's decorator, the object gets a wrapper for it instead.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from types import FunctionType, MethodType
+from typing import Any
+
+from txraft.typed.model.machine import ENTRY_ATTRIBUTES, WRAPPER, Machine, root_of
+from txraft.typed.model.parts import parts_in
+from txraft.typed.model.scope import RUNNING
+from txraft.typed.model.transactions import ACTIVE, Undo
+from txraft.typed.undo.adoption import add_homes, for_each_class, is_own, module_of
+from txraft.typed.undo.callees import callee
+from txraft.typed.undo.rewriting import Role
+from txraft.typed.undo.saving import watch
+from txraft.typed.undo.twins import ROLES, rewrite
+from txraft.user_code.ownership import is_framework
+
+
+def prepare(machine: Machine) -> None:
+    """Make the commands and timers of a machine and its parts begin a transaction if they are called directly."""
+    for part in parts_in(machine).values():
+        for name, wrapper in _wrappers(type(part)).items():
+            # A machine with a `Database` has wrappers of its own.
+            vars(part).setdefault(name, MethodType(wrapper, part))
+
+
+@for_each_class
+def _wrappers(kind: Any) -> dict[str, Callable[..., Any]]:
+    """Rewrite the commands of a class. Return a wrapper for each one with which that is impossible."""
+    add_homes([kind])
+    found = {}
+    for name, member in {name: it for base in reversed(kind.__mro__) for name, it in vars(base).items()}.items():
+        method = getattr(kind, name, None)
+        if name != "wake" and getattr(method, "__dict__", {}).get("txraft_kind") != "command":
+            continue
+        if type(member) is FunctionType and is_framework(module_of(member)):
+            continue  # A built-in part validates before it changes anything.
+        is_usual = type(member) is FunctionType and not member.__code__.co_flags & _SUSPENDS
+        if not (is_usual and is_own(module_of(member)) and rewrite(member, Role.COMMAND)):
+            found[name] = _wrapper(name, method)
+    return found
+
+
+_SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+
+def _wrapper(name: str, method: Any) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def wrapper(self: Machine, /, *arguments: Any, **keywords: Any) -> Any:
+        bound = inspect.getattr_static(type(self), name)
+        bound = callee(bound.__get__(self, type(self)) if hasattr(bound, "__get__") else bound)
+        if ACTIVE.undo is None and needs_transaction(self):
+            return run(self, bound, *arguments, **keywords)
+        return bound(*arguments, **keywords)
+
+    vars(wrapper)[WRAPPER] = True
+    return wrapper
+
+
+def needs_transaction(machine: object = None, *_: object) -> bool:
+    """Return whether a command that is called outside any transaction must begin one."""
+    if RUNNING.scope.is_replicated or not isinstance(machine, Machine):
+        return False
+    # A machine with a `Database` may be in a transaction that isn't `ACTIVE`.
+    return not getattr(vars(machine).get("_txraft_undo"), "is_managed", False)
+
+
+def call_again(machine: Machine, /, *arguments: Any, **keywords: Any) -> Any:
+    """Call the calling command again, in a transaction."""
+    __tracebackhide__ = True  # For pytest.
+    return run(machine, ROLES[id(sys._getframe(1).f_code)][0], machine, *arguments, **keywords)
+
+
+def run(machine: Machine, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    """Call a function in a new transaction of a plain object, or of the machine that it is a part of."""
+    __tracebackhide__ = True
+    root = root_of(machine)
+    if (transactions := vars(root).get("_txraft_undo")) is not None:
+        return transactions.run_unless_served(function, *arguments, **keywords)
+    undo = Undo(parts_in(root).values(), ENTRY_ATTRIBUTES)
+    watch(undo, type(root))
+    return undo.run(function, *arguments, **keywords)
