@@ -4,17 +4,14 @@ Measures what the check of values without a type costs, as a ratio to an earlier
 Each case encodes a call, applies it and decodes its result, in one process. The two checkouts take turns.
 """
 
-import argparse
-import os
-import statistics
-import subprocess
-import sys
+import functools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
+from benchmarks.support.in_process import compare
 from txraft import Machine, command
 from txraft.parts import Jobs
 from txraft.typed.calls.methods import decode_outcome, encode_call
@@ -96,31 +93,5 @@ def timer_of(name: str) -> Callable[[], float]:
     return timer
 
 
-def ask(child: Any, name: str) -> float:
-    print(name, file=child.stdin, flush=True)
-    return float(child.stdout.readline())
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--against", metavar="DIR", help="the earlier checkout. Without it, time the cases named on stdin"
-    )
-    if (against := parser.parse_args().against) is None:
-        timers = {name: timer_of(name) for name in CASES}
-        for line in sys.stdin:
-            print(timers[line.strip()](), flush=True)
-        return
-    pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    old, new = (
-        subprocess.Popen([sys.executable, "-P", __file__], env=os.environ | {"PYTHONPATH": path}, **pipes)
-        for path in (against, os.getcwd())
-    )
-    with old, new:
-        for name in CASES:
-            ratios = [ask(new, name) / ask(old, name) for _ in range(30)]
-            print(f"{name:20} {statistics.median(ratios[8:]):.2f}")
-
-
 if __name__ == "__main__":
-    main()
+    compare(__file__, __doc__, {name: functools.partial(timer_of, name) for name in CASES})
