@@ -26,8 +26,10 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.parts import Database, Jobs
 from txraft.parts.database.admin import import_command as importing
 from txraft.parts.database.importing import Import
+from txraft.storage.backup_file import open_backup
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.typed.replica.chunks import heads
 
 SCHEMA = """
     CREATE TABLE notes (text TEXT, author INTEGER REFERENCES users, size AS (length(text)));
@@ -139,6 +141,12 @@ def test_afterwards_the_counter_goes_on_and_triggers_fire():
     club = txraft.load_backup(Club, "club.backup")
     assert club.join("cid") == 10
     assert club.db.execute("SELECT text FROM notes WHERE author = 10") == [("welcome",)]
+
+
+def test_the_backup_has_the_rules_of_a_new_cluster():
+    assert run() == 0
+    with open_backup("club.backup") as reader:
+        assert heads.decode(reader.next_chunk()).in_force.is_atomic
 
 
 def test_the_counter_of_an_emptied_table_stays():

@@ -21,6 +21,7 @@ from txraft.deploy.switch import migrations
 from txraft.errors import ChangeRefused, NotLeader
 from txraft.monitoring.monitor import Monitor
 from txraft.node.report_kinds import ReportKind
+from txraft.node.upgrades import Upgrades
 from txraft.testing.world import server as simulated
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
@@ -111,6 +112,21 @@ def lasting_children(request, monkeypatch):
     """A server gives up after three children have died. Only the test with faults is about that."""
     if "seed" not in request.fixturenames:
         monkeypatch.setattr(simulated, "DEATHS", 0)
+
+
+def test_a_migration_waits_for_the_level_of_the_last_upgraded_member_and_so_starts_transactions(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(Upgrades, "behind", lambda self, level: [*self._transport.identities()])
+        world = World()
+    assert {each.is_atomic for each in world.replicas()} == {False}
+    with monkeypatch.context() as patch:
+        patch.setattr(TypedStateMachine, "next_upgrade", lambda *_: None)
+        world.deploy_all(NEW)
+        world.run(10)
+        assert world.versions() == {1}
+    world.deploy_all(NEW)
+    world.wait(lambda: world.versions() == {2})
+    assert {each.is_atomic for each in world.replicas()} == {True}
 
 
 def test_the_switch_comes_when_the_last_member_has_the_new_class():

@@ -10,7 +10,7 @@ from decimal import Decimal
 
 import pytest
 
-from txraft.core.levels import CURRENT
+from txraft.core.levels import CURRENT, Level
 from txraft.dev.carry_over.state import CarriedState
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -45,16 +45,16 @@ def edit(tmp_path, monkeypatch):
         )
         return module
 
-    def run(old, fill, new, initial=()):
+    def run(old, fill, new, initial=(), level=CURRENT):
         before, after = load(old), load(new)
         replica = TypedStateMachine(before.Shop)
-        replica.apply(1, [replica.next_upgrade(CURRENT, True)], 0)
+        replica.apply(1, [replica.next_upgrade(level, True)], 0)
         if replica.transactions:
             replica.transactions.serve(False)
         exec(fill, {**vars(before), "s": replica.machine})
         with contextlib.closing(CarriedState(after.Shop, replica.snapshot(), dict(initial), str(tmp_path))) as state:
             (server := TypedStateMachine(after.Shop)).restore(state.replica.snapshot())
-        assert server.upgrade is None
+        assert server.upgrade is None and server.is_atomic
         if server.transactions:
             server.transactions.serve(False)
         return server.machine, state
@@ -291,3 +291,8 @@ def test_an_edited_setting_gets_its_new_value(project, tmp_path):
     edited = project.load("shop:Shop", {"shop.py": source.replace("5; size: int = 1", "7; size: int = 2")})
     with contextlib.closing(CarriedState(edited, replica.snapshot(), {}, str(tmp_path))) as state:
         assert state.replica.state() == {"fee": 7, "size": 1}
+
+
+def test_the_data_of_release_0_15_gets_transactions_like_a_new_cluster(edit):
+    shop, _ = edit("a: int", "s.a = 1", "a: int", level=Level.V0_15)
+    assert shop.a == 1

@@ -194,6 +194,8 @@ def test_a_new_cluster_begins_with_a_revision_that_its_connected_members_have(
     assert cluster.elect() in (cluster.node(each) for each in cluster.ids if each not in older + absent)
     cluster.run(1)
     assert {cluster.servers[each].machine.parts_in_force["txraft-parts"] for each in ("s1", "s2")} == {revision}
+    # So do transactions, even if a founder is down.
+    assert {cluster.servers[each].machine.is_atomic for each in ("s1", "s2")} == {revision == 13}
 
 
 def test_checksums_and_elapsed_time_begin_without_a_member_and_then_stay():

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from txraft.core.levels import CURRENT
 from txraft.dev.carry_over.classless import Stored, read_classless
 from txraft.dev.carry_over.values import Constants, Conversion, Unfit, is_empty
 from txraft.parts import Jobs, Locks, Schedule
@@ -75,7 +76,8 @@ class CarriedState:
         schemas = schemas | {"": with_constants(schemas[""], None, lineage_of(machine), machine)}
         # Each mark refers to a class version. Drop those above the new class's version, which may be lower.
         marks = {name: mark for name, mark in head.in_force.marks.items() if mark <= schemas[""].version}
-        before = msgspec.structs.replace(head.in_force, marks=marks)
+        # No old entry will be replayed, so data of an earlier release gets the rules of a new cluster.
+        before = msgspec.structs.replace(head.in_force, marks=marks, level=int(CURRENT), is_atomic=True)
         replica.follow_from(after_switch(before, Begin({}, schemas, "")), position)
         replica.floor = head.floor
         replica.switching.restore(Switches(index=head.switches.index))

@@ -17,7 +17,7 @@ from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage, writing_files
 from txraft.admin.cli.screen import ProgressLine
 from txraft.config.plugins import find_state_machine, id_of
-from txraft.core.levels import Feature
+from txraft.core.levels import CURRENT, Feature
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
@@ -99,7 +99,7 @@ def _new(plugin: Any, scratch: str) -> tuple[Any, SnapshotMeta]:
     replica, time_ms = plugin.build({}), int(time.time() * 1000)
     replica.txraft_files.keep_in(scratch)
     replica.use_entropy(os.urandom)
-    replica.apply(1, [replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)], time_ms)
+    replica.apply(1, [replica.next_upgrade(CURRENT, True)], time_ms)
     membership = Membership(_CLUSTER_ID, ("nobody:1",)).encode()
     meta = SnapshotMeta(_CLUSTER_ID, 1, 1, time_ms, membership, 1, id_of(plugin), level=Feature.SNAPSHOT_FORMAT_4)
     return replica, meta
