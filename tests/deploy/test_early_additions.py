@@ -182,7 +182,13 @@ def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_drop
 
 
 def test_a_rollback_after_the_new_code_has_answered_leaves_equal_replicas():
+    def remember(world, name):
+        """A real server finds this in its history."""
+        world.node(name).deployments.fit_check.earlier_fingerprints = lambda: [code_of(listing.Till).fingerprint]
+
     world = with_old_code_on_s3()
+    world.on_start = remember
+    remember(world, "s3")
     world.start("s2", listing)
     world.wait(lambda: world.is_ready("s2"))
     world.deploy("s1", listing)

@@ -22,7 +22,8 @@ from twisted.logger import capturedLogs, formatEvent
 from tests.support.stored import Order, Shop
 from tests.support.typed_log import Log
 from txraft import Machine, command, on_leader, query
-from txraft.errors import ConfigError, DatabaseFailed, Stopped
+from txraft.core.levels import CURRENT, Level
+from txraft.errors import ConfigError, DatabaseFailed, Stopped, WrongVersion
 from txraft.parts import ConstraintError, Database, DatabaseError, InvalidStatement, Jobs, Locks, on_failed
 from txraft.parts.database import operators, pages, query_timer, store
 from txraft.testing import pass_time
@@ -550,19 +551,26 @@ def served(schema="CREATE TABLE t (v)", base=Machine, **annotations):
     return TypedPlugin(type("Made", (base,), members))
 
 
+def start_with(plugin, level):
+    """Check a class as a server does in a cluster that has started with this level."""
+    Log.of_level(level, plugin.machine).replica.require_sound_edit(True, False)
+
+
 @pytest.mark.parametrize("kind", [list[int], dict[str, int], Loose | None, tuple[set[int], ...] | None, Any])
-def test_mutable_state_is_refused(kind):
-    with pytest.raises(ConfigError, match=r"Made\.extra has the mutable type .* Put the data into a table"):
-        served(extra=kind)
+def test_mutable_state_is_refused_only_under_the_rule_of_0_15(kind):
+    plugin = served(extra=kind)
+    start_with(plugin, CURRENT)
+    with pytest.raises(WrongVersion, match=r"Made\.extra is mutable, beside a Database"):
+        start_with(plugin, Level.V0_15)
 
 
-def test_immutable_state_and_txrafts_parts_are_accepted_but_not_what_a_subclass_adds():
+def test_the_rule_of_0_15_accepts_immutable_state_and_txrafts_parts_but_not_what_a_subclass_adds():
     class Extended(Locks):
         names: list[str]
 
-    served(a=frozenset[str] | None, b=Fixed | None, c=Decimal | None, d=Locks, e=Jobs[str])
-    with pytest.raises(ConfigError, match=r"Made\.locks\.names has the mutable type"):
-        served(locks=Extended)
+    start_with(served(a=frozenset[str] | None, b=Fixed | None, c=Decimal | None, d=Locks, e=Jobs[str]), Level.V0_15)
+    with pytest.raises(WrongVersion, match=r"Made\.locks\.names is mutable"):
+        start_with(served(locks=Extended), Level.V0_15)
     with pytest.raises(ConfigError, match=r"Made\.db and Made\.shop\.db are both a Database"):
         served(shop=Shop)
     with pytest.raises(ConfigError, match="needs its schema"):

@@ -937,7 +937,7 @@ class Shop(Machine):
         self.jobs.put(0, queue="hook")
         self.jobs.drop(job.id + 1, force=True)
         if job.id % 3 == 0:
-            raise ValueError("as planned")  # keeps changes
+            raise ValueError("as planned")
 
 
 def random_step(jobs: Jobs, rng: random.Random) -> None:

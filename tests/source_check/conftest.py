@@ -3,9 +3,13 @@ import sys
 
 import pytest
 
+from txraft.core.levels import Level
 from txraft.errors import UnsafeCode
 from txraft.source_check.check import require_safe
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.advice import UnfitClass
+from txraft.typed.versions.atomicity import require_fitting_rule
+from txraft.typed.versions.schemas import follow, schema_of
 
 
 @pytest.fixture
@@ -29,14 +33,20 @@ def load(tmp_path, monkeypatch):
 
 @pytest.fixture
 def refusal(load):
-    """Return a function that checks a program like `load`, and returns the refusal's lines, or an empty list."""
+    """
+    Return a function that checks a program like `load`, and returns the refusal's lines, or an empty list.
 
-    def refusal(files):
+    Unless `is_atomic`, a typed class is judged as the active code of a cluster that release 0.15 has started.
+    """
+
+    def refusal(files, is_atomic=True):
         main = load(files)
         machine = main.build({}) if hasattr(main, "build") else main() if hasattr(main, "apply") else None
         try:
-            assert require_safe(machine or TypedStateMachine(main)) == []
-        except UnsafeCode as error:
+            assert require_safe(machine or TypedStateMachine(main), is_new=is_atomic) == []
+            if machine is None and not is_atomic:
+                require_fitting_rule(main, follow(None, schema_of(main), Level.V0_15), False, False)
+        except (UnsafeCode, UnfitClass) as error:
             return str(error).splitlines()
         return []
 

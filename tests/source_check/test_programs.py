@@ -20,12 +20,31 @@ ACROSS_FUNCTIONS = {
 }
 """The faulty programs whose change and `raise` are in different functions. Only the simulation finds those."""
 
+LEAVING_CHANGES = {
+    "debit_comes_before_the_check_of_the_recipient",
+    "loop_raises_after_earlier_items_have_changed",
+    "offer_is_popped_before_the_owner_is_checked",
+    "transfer_debits_before_it_checks_the_target",
+    "group_booking_raises_halfway_through_its_loop",
+    "reset_token_is_consumed_before_the_password_is_validated",
+    "debit_in_if_not_then_raise",
+}
+"""The programs that are faulty only without a rollback."""
+
+CHANGING_BEFORE_A_RAISE = {
+    "change_is_undone_before_the_raise",
+    "context_manager_restores_the_state_on_an_exception",
+    "failed_change_is_undone_before_the_raise",
+    "comment_keeps_changes_last_line",
+}
+"""The correct programs that are refused with a rollback, because their exceptions are meant to keep a change."""
+
 
 def programs(file):
     text = (pathlib.Path(__file__).parent / "programs" / file).read_text()
     for name, program in re.findall(r"(?ms)^=== (\w+)\n(.*?)(?=^=== |\Z)", text):
         if name not in ACROSS_FUNCTIONS:
-            yield pytest.param(dict(re.findall(r"(?ms)^--- (\S+)\n(.*?)(?=^--- |\Z)", program)), id=name)
+            yield pytest.param(name, dict(re.findall(r"(?ms)^--- (\S+)\n(.*?)(?=^--- |\Z)", program)), id=name)
 
 
 @pytest.fixture(autouse=True)
@@ -34,17 +53,22 @@ def own_metrics(monkeypatch):
     monkeypatch.setattr("prometheus_client.REGISTRY.register", lambda collector: None)
 
 
-@pytest.mark.parametrize("files", [*programs("correct.txt"), *programs("tricky_correct.txt")])
-def test_a_correct_program_is_accepted(refusal, files):
-    assert refusal(files) == []
+@pytest.mark.parametrize(("name", "files"), [*programs("correct.txt"), *programs("tricky_correct.txt")])
+def test_a_correct_program_is_accepted(refusal, name, files):
+    assert refusal(files, is_atomic=False) == []
+    assert bool(refusal(files)) == (name in CHANGING_BEFORE_A_RAISE)
 
 
-@pytest.mark.parametrize("files", [*programs("faulty.txt"), *programs("tricky_faulty.txt")])
-def test_a_faulty_program_is_refused_at_its_fault(refusal, files):
+@pytest.mark.parametrize(("name", "files"), [*programs("faulty.txt"), *programs("tricky_faulty.txt")])
+def test_a_faulty_program_is_refused_at_its_fault(refusal, name, files):
     faults = {
-        f"{pathlib.Path(name).name}:{number}"
-        for name, text in files.items()
+        f"{pathlib.Path(path).name}:{number}"
+        for path, text in files.items()
         for number, line in enumerate(text.splitlines(), 1)
         if "# FAULT" in line
     }
-    assert faults & {line.partition(": ")[0] for line in refusal(files)}
+    assert faults & {line.partition(": ")[0] for line in refusal(files, is_atomic=False)}
+    if name in LEAVING_CHANGES:
+        assert refusal(files) == []
+    else:
+        assert faults & {line.partition(": ")[0] for line in refusal(files)}

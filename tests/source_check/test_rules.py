@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import ClassVar, NamedTuple
 import attrs
-from txraft import Machine, command, query, migration, on_leader
+import txraft
+from txraft import Machine, command, keep_changes, query, migration, on_leader
 from txraft.parts import Database, Jobs, Locks, on_failed
 log = logging.getLogger(__name__)
 """
@@ -328,40 +329,6 @@ CASES = {
         members="rows: list[list[str]]\n@query\ndef read(self):\n    groups = {}\n    for row in self.rows:\n"
         "        groups.setdefault(row[0], []).append(row)\n    return groups",
     ),
-    # -- a raise after a change
-    "a late check": case(DEBIT + CHECK + "  # here", r"after line \d+ has changed self.cents, .*; validate first"),
-    "a late check after a job": case(
-        "self.mails.put(name)\n" + CHECK + "  # here", "changed self.mails", members="mails: Jobs[str]"
-    ),
-    "a late check in a helper": case(
-        "self.pay(name, amount)",
-        "MAIN.pay can raise",
-        members="def pay(self, name, amount):\n" + textwrap.indent(DEBIT + CHECK + "  # here", "    "),
-    ),
-    "a database": case(
-        "self.n -= amount\n" + CHECK,
-        frame=re.sub(r"(?s)names.*int]", "db: Database = Database('CREATE TABLE a (b)')", TYPED),
-    ),
-    "a counted failure": case(
-        "if amount < 0:\n    self.n += 1\n    if self.n > 3:\n        raise KeyError\n    raise ValueError"
-    ),
-    "a missing key": case("if name not in self.cents:\n    self.cents[name] = 0\n" + CHECK),
-    "a search with a flag": case(
-        "found = False\nfor each in list(self.names):\n    if each == name:\n        self.names.remove(each)\n"
-        "        found = True\nif not found:\n    raise KeyError"
-    ),
-    "a filter that removed nothing": case(
-        "before = len(self.names)\nself.names = [it for it in self.names if it != name]\n"
-        "if len(self.names) == before:\n    raise KeyError"
-    ),
-    "a lock that is taken": case(
-        "if not self.locks.acquire(name, name, timedelta(1)):\n    raise KeyError", members="locks: Locks"
-    ),
-    "expired items": case(
-        "while self.hits and self.hits[0] < self.elapsed:\n    self.hits.pop(0)\n" + CHECK,
-        members="hits: list[timedelta]",
-    ),
-    "a transaction": case("with self.atomic():\n" + textwrap.indent(DEBIT + CHECK, "    "), members=ATOMIC),
     # -- comments
     "a comment on another line": case("self.n = max(\n    time.time(),\n    1,\n)  # deterministic"),
     "a comment on a call": case("return stamp()  # deterministic", top=FALLBACK.format("")),
@@ -375,7 +342,6 @@ CASES = {
         DEBIT + "return self.total()",
         members="@functools.cache  # deterministic\ndef total(self):\n    return sum(self.cents.values())",
     ),
-    "kept changes": case("# keeps changes\n" + DEBIT + CHECK),
     # -- declarations
     "a hidden timer": case(
         "pass",
@@ -432,16 +398,128 @@ CASES = {
     "an accepted stub": plugin(DEBIT, members="def restore(self, chunks):\n    pass  # deterministic"),
 }
 
+WITHOUT_ROLLBACK = {
+    "a late check": case(DEBIT + CHECK + "  # here", r"after line \d+ has changed self.cents, .*; validate first"),
+    "a late check after a job": case(
+        "self.mails.put(name)\n" + CHECK + "  # here", "changed self.mails", members="mails: Jobs[str]"
+    ),
+    "a late check in a helper": case(
+        "self.pay(name, amount)",
+        "MAIN.pay can raise",
+        members="def pay(self, name, amount):\n" + textwrap.indent(DEBIT + CHECK + "  # here", "    "),
+    ),
+    "a database": case(
+        "self.n -= amount\n" + CHECK,
+        frame=re.sub(r"(?s)names.*int]", "db: Database = Database('CREATE TABLE a (b)')", TYPED),
+    ),
+    "a counted failure": case(
+        "if amount < 0:\n    self.n += 1\n    if self.n > 3:\n        raise KeyError\n    raise ValueError"
+    ),
+    "a missing key": case("if name not in self.cents:\n    self.cents[name] = 0\n" + CHECK),
+    "a search with a flag": case(
+        "found = False\nfor each in list(self.names):\n    if each == name:\n        self.names.remove(each)\n"
+        "        found = True\nif not found:\n    raise KeyError"
+    ),
+    "a filter that removed nothing": case(
+        "before = len(self.names)\nself.names = [it for it in self.names if it != name]\n"
+        "if len(self.names) == before:\n    raise KeyError"
+    ),
+    "a lock that is taken": case(
+        "if not self.locks.acquire(name, name, timedelta(1)):\n    raise KeyError", members="locks: Locks"
+    ),
+    "expired items": case(
+        "while self.hits and self.hits[0] < self.elapsed:\n    self.hits.pop(0)\n" + CHECK,
+        members="hits: list[timedelta]",
+    ),
+    "a transaction": case("with self.atomic():\n" + textwrap.indent(DEBIT + CHECK, "    "), members=ATOMIC),
+    "kept changes": case("# keeps changes\n" + DEBIT + CHECK),
+}
+
+
+def wrong(*lines):
+    """Return a block that runs only for some calls."""
+    return "if amount < 0:\n" + textwrap.indent("\n".join(lines), "    ")
+
+
+COUNT, RAISE, HERE = "self.n += 1", "raise ValueError", "raise ValueError  # here"
+COUNTING, DENYING = "def count(self):\n    self.n += 1\n", "def deny(self):\n    raise ValueError\n"
+FAILING = "def fail(self):\n    self.n += 1\n    raise ValueError"
+
+WITH_ROLLBACK = {
+    "a late check": case(DEBIT + CHECK),
+    "a counted failure": case(wrong(COUNT, HERE), r"after line \d+ has changed self.n, .* txraft.keep_changes\(\)"),
+    "a counted attempt": case(f"{COUNT}\n{wrong('return')}\n{HERE}", "changed self.n"),
+    "a lock after some failures": case(wrong("if self.n > 3:\n    self.tags.add(name)", HERE), "changed self.tags"),
+    "a deadline": case(wrong("self.cents[name] = self.now + timedelta(1)", HERE), "changed self.cents"),
+    "an alert": case(wrong("self.mails.put(name)", HERE), "changed self.mails", members="mails: Jobs[str]"),
+    "a count in a handler": case(
+        "try:\n    int(name)\nexcept ValueError:\n    self.n += 1\n    raise  # here", "undoes"
+    ),
+    "a bad item in a timer": case("pass", "MAIN.wake", members=f"def wake(self):\n    self.names.pop()\n    {HERE}"),
+    "a helper that counts": case(wrong("self.count()", HERE), "MAIN.step raises .* self.n", members=COUNTING),
+    "a helper's helper": case(wrong("note(self)", HERE), "self.n", "def note(it):\n    it.count()", COUNTING),
+    "a helper that raises": case(wrong(COUNT, "self.deny()  # here"), "MAIN.step raises", members=DENYING),
+    "a helper that does both": case(wrong("self.fail()"), "MAIN.fail raises", members=FAILING + "  # here"),
+    "a helper that returns the error": case(
+        wrong("raise self.count()  # here"), "changed self.n", members=COUNTING + "    return ValueError()"
+    ),
+    "a helper that may raise": case(
+        COUNT + "\nself.verify(amount)", members="def verify(self, amount):\n" + textwrap.indent(CHECK, "    ")
+    ),
+    "a helper that raises after a test": case(COUNT + "\namount or self.deny()", members=DENYING),
+    "a late check that a helper raises": case(f"{COUNT}\n{wrong('self.deny()')}", members=DENYING),
+    "one of several handlers": case(COUNT + "\n[self.deny, self.count][amount]()", members=DENYING + COUNTING),
+    "a change before a return": case(f"for each in self.names:\n    {COUNT}\n    return\n{RAISE}"),
+    "a local change": case(wrong("errors = []", "errors.append(name)", "raise ValueError(errors)")),
+    "a bug": case(wrong(COUNT, "raise AssertionError")),
+    "a caught exception": case("try:\n    self.fail()\nexcept ValueError:\n    return False", members=FAILING),
+    "a translated exception": case(
+        "try:\n    self.fail()\nexcept ValueError:\n    raise KeyError", "MAIN.fail", members=FAILING + "  # here"
+    ),
+    "a database": case(
+        wrong(COUNT, RAISE),
+        frame=TYPED.replace("    n: int", "    n: int\n    db: Database = Database('CREATE TABLE a (b)')"),
+    ),
+    "keep_changes": case(wrong(COUNT, "keep_changes()", RAISE)),
+    "keep_changes through the package": case(wrong(COUNT, "txraft.keep_changes()", RAISE)),
+    "keep_changes with a late import": case(wrong(COUNT, "from txraft import keep_changes as keep", "keep()", RAISE)),
+    "keep_changes where it counts": case(wrong("self.count()", RAISE), members=COUNTING + "    keep_changes()"),
+    "keep_changes where it raises": case(
+        wrong(COUNT, "self.deny()"), members=f"def deny(self):\n    keep_changes()\n    {RAISE}"
+    ),
+    "keep_changes too early": case(wrong("keep_changes()", COUNT, HERE), "changed self.n"),
+    "keep_changes on another path": case(
+        wrong(COUNT, "if name:\n    keep_changes()\n    raise KeyError", HERE), "changed self.n"
+    ),
+    "an accepted rollback": case(wrong(COUNT, RAISE + "  # is undone")),
+    "a helper's accepted rollback": case("self.fail()  # is undone", members=FAILING),
+    "the old comment": case(
+        "self.count()",
+        "MAIN.count has the comment `# keeps changes`",
+        members="def count(self):  # here\n    self.n += 1  # keeps changes",
+    ),
+    "the old comment beside keep_changes": case(f"# keeps changes\n{DEBIT}keep_changes()\n{CHECK}"),
+    "both comments": case(f"# keeps changes\n# is undone\n{DEBIT}{CHECK}"),
+    "a plugin's counted failure": plugin(wrong(COUNT, RAISE, "# keeps changes")),
+}
+
+
+def rows(cases, is_atomic=True, suffix=""):
+    return [pytest.param(*row, is_atomic, id=name + suffix) for name, row in cases.items()]
+
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("files", "told"), CASES.values(), ids=CASES)
-def test_the_rule(refusal, files, told):
+@pytest.mark.parametrize(
+    ("files", "told", "is_atomic"),
+    [*rows(CASES), *rows(WITHOUT_ROLLBACK, False), *rows(WITH_ROLLBACK, suffix=" with a rollback")],
+)
+def test_the_rule(refusal, files, told, is_atomic):
     places = [
         f"{name}:{number}"
         for name, text in files.items()
         for number, line in enumerate(text.splitlines(), 1)
         if line.endswith("# here")
     ]
-    found = refusal(files)[:-1]
+    found = refusal(files, is_atomic)[:-1]
     assert [line.partition(": ")[0] for line in found] == places, found
     assert told is None or re.search(told, found[0])

@@ -56,7 +56,7 @@ class Auction(Machine):
         self.bids.append(Bid(bidder, amount))
         self.names.add(bidder)
         if amount > self.LIMIT:
-            raise ValueError(f"{amount} is too much")  # keeps changes
+            raise ValueError(f"{amount} is too much")
         return self.total
 
     @command

@@ -41,7 +41,7 @@ class Game(Dice):
     def fill(self, size: int) -> bytes:
         self.runs += 1
         if size < 0:
-            raise MemoryError  # keeps changes
+            raise MemoryError
         return bytes(size)
 
     @query

@@ -1,12 +1,15 @@
 """
 Stops a server whose class doesn't fit the data at the end of the log: it declares different SQL tables than the
-database has, it would misread stored values, or its edit would have no effect.
+database has, it would misread stored values, its edit would have no effect, or it expects a different rule for failed
+commands.
 
 This can't be checked at startup, since the log may contain an operator's script that changes the tables, or a later
 deployment. So the server catches up first.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable, Iterable
 
 from twisted.logger import Logger
 
@@ -18,6 +21,7 @@ from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.switch import Step, next_step
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
+from txraft.node.upgrades import Upgrades
 from txraft.seams import Identity
 
 LEADERLESS_S = 5.0
@@ -28,16 +32,23 @@ other servers may have stopped for the same reason.
 
 
 class FitCheck:
-    """Stops this server with `WrongVersion` if its class doesn't fit the replicated data, and logs lesser problems."""
+    """
+    Stops this server with `WrongVersion` if its class doesn't fit the replicated data, and logs lesser problems.
+
+    :ivar earlier_fingerprints: returns those of the code that this server's files show to have been active.
+    """
 
     _log = Logger()
 
-    def __init__(self, state: TrackedState) -> None:
+    def __init__(self, state: TrackedState, upgrades: Upgrades) -> None:
+        self.earlier_fingerprints: Callable[[], Iterable[str]] = tuple
         self._state = state
+        self._upgrades = upgrades
         self._extras = state.extras
         self._leaderless_s = 0.0
         self._has_warned = self._is_restore = False
         self._judged_origin: int | None = None
+        self._judged_versions: dict[str, int] = {}
 
     def start(self, raft: Raft, identity: Identity) -> None:
         """Note whether this server starts from a restored backup, to which no command has been added yet."""
@@ -58,10 +69,9 @@ class FitCheck:
         if not (facts.is_current and _has_caught_up(raft)):
             return
         if not self._refusal:
-            # A snapshot of the active code may bring records that this server's own state didn't have.
-            if self._judged_origin != self._state.origin:
-                self._extras.require_sound_edit(not self._state.has_inactive_code, self._is_restore)
-                self._judged_origin = self._state.origin
+            # Before the first version, only the leader can tell which rules that version will have.
+            if self._extras.versions() or self._upgrades.is_founding(raft):
+                self._require_sound_edit()
             # Warn only once. After a switch, the class would be compared with its successor.
             for warning in () if self._has_warned else self._extras.class_warnings():
                 self._log.warn("{warning}", warning=warning)
@@ -72,6 +82,19 @@ class FitCheck:
         is_unsure = not self._state.verification.is_confirmed and self._extras.has_failed_script
         if not is_unsure or next_step(facts) is not Step.NOTHING:
             raise WrongVersion(self._refusal)
+
+    def _require_sound_edit(self) -> None:
+        state, versions = self._state, self._extras.versions()
+        is_active = not state.has_inactive_code
+        # A snapshot of the active code may bring records that this server's own state didn't have.
+        if self._judged_origin != state.origin or (is_active and self._judged_versions != versions):
+            self._extras.require_sound_edit(is_active, self._is_restore, not (is_active or self._was_active()))
+            self._judged_origin, self._judged_versions = state.origin, versions
+
+    def _was_active(self) -> bool:
+        """Return whether this server's source has been active, even if with different libraries or data files."""
+        code, known = self._state.code, [each.fingerprint for each in self._state.activations]
+        return code is None or any(map(code.has_fingerprint, [*known, *self.earlier_fingerprints()]))
 
     def tick(self, raft: Raft, tick_s: float) -> None:
         """

@@ -52,6 +52,7 @@ from txraft.node.reason import Reason
 from txraft.node.settings import DEFAULT_REPLAY_MS, NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
 from txraft.server.full_ports import FullPorts, open_files_warnings
+from txraft.server.history.replay_plan import fingerprints_in
 from txraft.server.history.service import HistoryService, make_history
 from txraft.server.plain_ports import FOR_OPERATORS, FOR_SERVERS, PlainPorts
 from txraft.server.plan import Plan, slow_checksums
@@ -184,6 +185,7 @@ def _node_services(
     from txraft.server.archiving import set_up_source_archives
 
     node.evidence.store = ChecksumFile(plan.config.data_dir)
+    node.deployments.fit_check.earlier_fingerprints = functools.partial(fingerprints_in, history.archive)
     before, after = set_up_source_archives(plan, machine, node, reactor, history)
     return [*before, service, earlier, *after]
 
@@ -236,7 +238,9 @@ def _check_code(plan: Plan, machine: IStateMachine) -> list[str]:
 
         return check_config.is_active(plan, machine)
 
-    unchecked = require_safe(machine, is_active)
+    # Any other empty server may be about to join an existing cluster.
+    is_new = plan.config.founders == (plan.config.server_id,) and not os.path.exists(plan.config.core_map_file)
+    unchecked = require_safe(machine, is_active, is_new)
     with _located_errors(plan.config):
         return [*unchecked, *check_new_version(plan)]
 

@@ -16,6 +16,8 @@ from txraft.deploy.texts import NEEDS_OPT_IN, changes
 from txraft.errors import CannotStart, StorageError
 from txraft.interfaces import IStateMachine
 from txraft.machine_extras import ClassPlugin
+from txraft.server.history.replay_plan import fingerprints_in
+from txraft.server.history.service import make_history
 from txraft.server.plan import Plan
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import ComparisonTable
@@ -46,7 +48,8 @@ def check_fit(plan: Plan, machine: IStateMachine, tries_restore: bool = False) -
         data, table = _read(config)
         active = table.code
         if isinstance(plugin, ClassPlugin):
-            code, wrong_copy, on_version = features.check_class(plugin.machine, config, data, active)
+            earlier = fingerprints_in(make_history(config).archive)
+            code, wrong_copy, on_version = features.check_class(plugin.machine, config, data, active, earlier)
     except (StorageError, ValueError) as error:
         return [f"warning: the code wasn't checked against the data in {config.data_dir}: {error}"]
     if wrong_copy:

@@ -16,7 +16,7 @@ _DOCS = "docs/source-check.md"
 _of_plugins: dict[type, Sequence[Finding]] = {}
 
 
-def require_safe(machine: object, is_active: Callable[[], bool] = lambda: False) -> list[str]:
+def require_safe(machine: object, is_active: Callable[[], bool] = lambda: False, is_new: bool = True) -> list[str]:
     """
     Refuse a state machine whose source shows that it would corrupt its state. Each class is checked once per process.
 
@@ -24,10 +24,11 @@ def require_safe(machine: object, is_active: Callable[[], bool] = lambda: False)
 
     :param machine: the result of a plugin's `build`.
     :param is_active: returns whether the cluster already runs this code, which changes the advice.
+    :param is_new: whether the cluster is certainly new. See `MachineExtras.source_findings`.
     :raises UnsafeCode: the message has one line for each finding, followed by the advice.
     """
     try:
-        findings = _findings_in(machine)
+        findings = _findings_in(machine, is_new)
     except Exception as error:
         # Neither a missing file nor a bug in this check may keep a server from starting.
         return [f"the source of the state machine wasn't checked: {type(error).__name__}: {error}; see {_DOCS}"]
@@ -36,10 +37,10 @@ def require_safe(machine: object, is_active: Callable[[], bool] = lambda: False)
     return []
 
 
-def _findings_in(machine: Any) -> Sequence[Finding]:
+def _findings_in(machine: Any, is_new: bool) -> Sequence[Finding]:
     kind = type(machine)
     if isinstance(machine, MachineExtras):
-        return machine.source_findings()
+        return machine.source_findings(is_new)
     if kind not in _of_plugins and not is_framework(kind.__module__):
         # txraft's own machines don't need these modules.
         from txraft.source_check.plugins import findings_in_plugin

@@ -57,6 +57,8 @@ if TYPE_CHECKING:
 
 CHANGES = "<changes>"
 """A pseudo-variable whose labels are the `Change`s that may have happened on the way to the current statement."""
+UNKEPT = "<unkept>"
+"""Like `CHANGES`, but since the last `keep_changes()`, and including housekeeping and called functions' changes."""
 _HAS_ONE = re.compile(r"[=!]= 1\b|(> 1|>= 2):\s+(raise|return)").search
 """Finds a test that a length is 1."""
 
@@ -82,11 +84,19 @@ class Effects:
 
     :ivar matters: whether it changes the state or raises an exception, so that calling it is a decision about them.
     :ivar accidents: the findings for its exceptions that leave a change, unless a caller undoes that change.
+    :ivar losses: the findings for its exceptions that undo a deliberate change, unless a caller catches them.
+    :ivar unkept: the labels of `UNKEPT` when it returns.
+    :ivar keeps: whether it calls `keep_changes`.
+    :ivar always_raises: whether each of its paths ends with an exception, and one of those is a refusal.
     """
 
     matters: bool = False
     change_count: int = 0
     accidents: list[Finding] = attrs.Factory(list)
+    losses: list[Finding] = attrs.Factory(list)
+    unkept: Labels = NO_LABELS
+    keeps: bool = False
+    always_raises: bool = False
 
 
 @attrs.define
@@ -214,8 +224,20 @@ class Frame(abstract.ABC):
             self.run.ledger.add(Finding(self.site, subject + why.format(text)))
         elif self.run.mode is Mode.COMMAND:
             self.run.ledger.changed.add(target.place)
+            self.note_change(UNKEPT, text)
             if not is_housekeeping(store, labels, self.tests):
-                self.locals[CHANGES] = self.locals.get(CHANGES, NOTHING).plus([Change(self.statement, text)])
+                self.note_change(CHANGES, text)
+
+    def note_change(self, variable: str, target: str) -> None:
+        """Add the current statement to the pseudo-variable `CHANGES` or `UNKEPT`."""
+        if self.locals is not None:
+            self.locals[variable] = self.locals.get(variable, NOTHING).plus([Change(self.statement, target)])
+
+    def keep_changes(self) -> None:
+        """Note that a later exception won't undo the changes so far."""
+        self.effects.keeps = True
+        if self.locals is not None:
+            self.locals[UNKEPT] = NOTHING
 
     def _kind_of_write(self, variable: Variable, store: Store) -> Write:
         if store.how in REMOVING or (store.value is not None and store.value.kind is types.NoneType):

@@ -92,6 +92,9 @@ def call_function(frame: Frame, name: str, call: Arguments) -> Value:
         is_seeded = (call.arguments or call.keywords or call.is_partial) and call.first.truth is not False
         is_seeded = is_seeded or call.first.kind in (int, str)
         return container(random.Random, shape=labels if is_seeded else frame.origin(Cause.RANDOM, "random.Random()"))
+    if name.startswith("txraft.") and name.endswith(".keep_changes"):
+        frame.run.keeping.add(frame.site)
+        frame.keep_changes()
     if name == "random.seed" and call.arguments:
         frame.run.seed = labels
     found = _reflect(frame, name, call) or _collect(frame, name, call, results) or _select(frame, name, call, results)

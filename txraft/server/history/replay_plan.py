@@ -17,6 +17,7 @@ import msgspec
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
+from txraft.errors import StorageError
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import CODE_LETTER, Check, DigestReport, NoActiveCode, Point, Rebuild, Round, decode
 from txraft.sessions.comparisons import LETTER as COMPARISONS
@@ -86,6 +87,14 @@ def code_in(chunks: Iterator[bytes]) -> Activate | None:
             break
         table.add(chunk)
     return table.comparisons.code
+
+
+def fingerprints_in(archive: LogArchive) -> list[str]:
+    """Return the fingerprint of the code that was active at each of a server's snapshots, including archived ones."""
+    try:
+        return [each.code.fingerprint for each in archive.look().snapshots if each.code is not None]
+    except StorageError:
+        return []
 
 
 @attrs.define

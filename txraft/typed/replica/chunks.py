@@ -17,7 +17,6 @@ from txraft.interfaces import (
 from txraft.typed.model.machine import Machine, make
 from txraft.typed.model.parts import layout_of, state_of
 from txraft.typed.model.stores import (
-    SQL,
     Files,
     Receiver,
     new_store,
@@ -71,11 +70,7 @@ def is_typed_snapshot(first_chunk: bytes) -> bool:
 
 def has_database(first_chunk: bytes) -> bool:
     """Return whether a snapshot contains a `Database`, given the snapshot's first chunk."""
-    return is_typed_snapshot(first_chunk) and _has_database(heads.decode(first_chunk).in_force)
-
-
-def _has_database(active: ActiveVersion) -> bool:
-    return any(SQL in schema.constants for schema in active.parts.values())
+    return is_typed_snapshot(first_chunk) and heads.decode(first_chunk).in_force.has_database
 
 
 # -- writing
@@ -175,7 +170,7 @@ class Restoring:
                 own = lineage.schemas(self._kind)
                 is_upgrade = any(own[path].has_newer_version(each) for path, each in active.schemas.items())
                 self._reader = Reader(image_of(self._kind), is_upgrade)
-            if self._files is not None and _has_database(active):
+            if self._files is not None and active.has_database:
                 self._rows = new_store(self._kind).receiver(self._files.directory)
         self._head = head
 

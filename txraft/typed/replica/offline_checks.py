@@ -11,7 +11,7 @@ from txraft.typed.model.machine import Machine
 from txraft.typed.replica.chunks import Head, heads
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import changes_of_version, require_log_fit
-from txraft.typed.versions.schemas import Schema
+from txraft.typed.versions.schemas import ActiveVersion, Schema, Upgrade, follow
 from txraft.typed.versions.stored_values import require_no_late_migration
 
 
@@ -61,15 +61,22 @@ def _possible_schemas(
 
 
 def active_version(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> int:
+    """Return the number of the version that is active at the end of the log, or 0 for a new cluster."""
+    return active.schema.version if (active := last_active(first_chunk, log)) else 0
+
+
+def last_active(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> ActiveVersion | None:
     """
-    Return the version that is active at the end of the log, or 0 for a new cluster.
+    Return the declared schemas, the level and `is_atomic` at the end of the log, or None for a new cluster.
 
     This doesn't need the machine's class. See `require_fit` for the parameters.
     """
     head = _head_in(first_chunk)
-    first = head.in_force.schemas if head.in_force else {}
-    *_, last = first, *(schemas for schemas, _ in changes_of_version(first, head.switches, log))
-    return last[""].version if last else 0
+    active = head.in_force
+    for schemas, cause in changes_of_version(active.schemas if active else {}, head.switches, log):
+        parts = {path: each for path, each in schemas.items() if path}
+        active = follow(active, schemas[""], cause.level if isinstance(cause, Upgrade) else 0, parts)
+    return active
 
 
 def _head_in(first_chunk: bytes | None) -> Head:

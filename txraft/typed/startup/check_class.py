@@ -17,8 +17,9 @@ from txraft.storage.files import Syncs
 from txraft.storage.peeking import Peeked
 from txraft.storage.stopped import ReadOnlyFiles
 from txraft.typed.model.stores import fingerprinted
-from txraft.typed.replica.offline_checks import active_schemas, active_version, require_fit
+from txraft.typed.replica.offline_checks import active_schemas, active_version, last_active, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
+from txraft.typed.versions.atomicity import losses_in, require_fitting_rule
 from txraft.typed.versions.edits import lost_fields, require_sound_edit, swapped_classes
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
 from txraft.typed.versions.schemas import Schema, changed_queries
@@ -42,15 +43,17 @@ class Fit(NamedTuple):
     notes: list[str]
 
 
-def check_class(machine: Any, config: Config, data: Peeked, active: Activate | None) -> Fit:
+def check_class(machine: Any, config: Config, data: Peeked, active: Activate | None, earlier: Iterable[str]) -> Fit:
     """
     Check whether the class `machine` can start on the stored `data`, whose active code is `active`.
 
+    :param earlier: the fingerprints of the code that is known to have been active before.
     :raises ConfigError: the server would refuse to start with this class.
     """
     old, version, wrong_copy = None, 0, ""
     try:
-        version = active_version(data.first_chunk, data.entries(EntryKind.COMMAND))
+        last = last_active(data.first_chunk, data.entries(EntryKind.COMMAND))
+        version = last.schema.version if last else 0
         if (old := _old_class_for(machine, version)) is not None:
             wrong_copy = _describe_copy_mismatch(old, machine, active)
         script_warning = require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
@@ -61,6 +64,9 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             require_same_meaning(lineage_of(machine), schemas)
         if schemas and not (data.is_backup or wrong_copy):
             require_sound_edit(lineage_of(machine), schemas, is_active)
+        if last is not None:
+            is_edit = bool(code and active and not any(map(code.has_fingerprint, [active.fingerprint, *earlier])))
+            require_fitting_rule(machine, last, data.is_backup, is_edit)
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
         facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""
@@ -75,6 +81,8 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             "see docs/migrations.md#the-copy"
         )
     warnings = [script_warning] if script_warning else []
+    # Without data, the server may be about to join a cluster that needs this code as it is.
+    warnings += () if last else (f"a new cluster will refuse this: {it.site} {it.text}" for it in losses_in(machine))
     warnings += _warnings_on_values(machine, schemas, is_active, data.is_backup) if schemas else ()
     notes = [*(f"warning: {each}" for each in warnings), *(_notes_on_version(machine, schemas) if schemas else ())]
     return Fit(code, wrong_copy, notes)

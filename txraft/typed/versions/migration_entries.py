@@ -39,7 +39,7 @@ from txraft.typed.values.encoding import Codec
 from txraft.typed.values.types import reads
 from txraft.typed.versions.migration import Lineage, Migration, title_of, version_of
 from txraft.typed.versions.run_migration import Alive, copy_as, migrate
-from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, follow, upgrades, without_new_revision
+from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, Upgrade, follow, upgrades, without_new_revision
 from txraft.typed.versions.scripts import Script, after_script, after_upgrade, digest_of_tables, script_in, sql_in
 from txraft.util.tracebacks import traceback_of
 
@@ -573,7 +573,7 @@ def require_log_fit(
         running = lineage.class_for(after)
         if isinstance(cause, Begin):
             possible = [after]
-        elif cause is None:
+        elif isinstance(cause, Upgrade):
             stored = possible if has_store(running) else ()
             possible = [*filter(None, (after_upgrade(each, after, new_store(running)) for each in stored))] or [after]
         elif has_store(running) and (path := store_path(running)) in after:
@@ -583,9 +583,9 @@ def require_log_fit(
             # If a script's dry run saw the result of an earlier script, that earlier script must have succeeded.
             possible = possible[: possible.index(fitting[0], 1) + 1] if fitting else possible
     # Start at the end, so that an error's advice is about the version that is active now.
-    for schemas, cause in reversed([*steps, (possible[0], None)]):
-        if isinstance(cause, Begin):
-            _migration_for(lineage, lineage.class_for(schemas), schemas[""].version, cause)
+    for schemas, step in reversed([*steps, (possible[0], None)]):
+        if isinstance(step, Begin):
+            _migration_for(lineage, lineage.class_for(schemas), schemas[""].version, step)
         if schemas:
             lineage.running(schemas, with_tables=False)
     return possible
@@ -593,12 +593,12 @@ def require_log_fit(
 
 def changes_of_version(
     schemas: dict[str, Schema], switches: Switches, log: Iterable[tuple[int, bytes]]
-) -> Iterator[tuple[dict[str, Schema], Begin | Script | None]]:
+) -> Iterator[tuple[dict[str, Schema], Begin | Script | Upgrade]]:
     """
     Scan a log for upgrades, migrations and SQL scripts that change tables, without applying any of them.
 
-    For each, yield the declared schemas after it, and its cause: a `Begin` for a migration, a `Script`, or None for an
-    upgrade.
+    For each, yield the declared schemas after it, and its cause: a `Begin` for a migration, a `Script`, or an
+    `Upgrade`.
     """
     pending = (switches.pending.position[0], switches.pending.begin) if switches.pending else None
     for index, data in log:
@@ -621,4 +621,4 @@ def changes_of_version(
             upgrade = upgrades.decode(data[len(UPGRADE) :])
             if upgrade.applies_to(schemas):
                 schemas = {path: each.schema for path, each in {"": upgrade, **upgrade.parts}.items()}
-                yield schemas, None
+                yield schemas, upgrade
