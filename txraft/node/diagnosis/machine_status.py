@@ -72,8 +72,11 @@ class MachineStatus:
     :ivar version: the active version, followed by the parts' versions: "2", or "2,mails=1". Empty if there is none yet,
         or if the plugin doesn't provide `IVersionedMachine`.
     :ivar fingerprint: the fingerprint of the active code; empty if there is none.
+    :ivar is_atomic: whether each command of a typed class is a transaction. False: the cluster still has the rule of
+        txraft 0.15. None for a plugin, and while there is no active version.
     """
 
     name: str = ""
     version: str = ""
     fingerprint: str = ""
+    is_atomic: bool | None = None
