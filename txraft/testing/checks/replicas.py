@@ -20,6 +20,7 @@ from zope.interface import alsoProvides, implementer
 
 from txraft import features
 from txraft.core.errors import InvariantBroken
+from txraft.core.levels import CURRENT
 from txraft.interfaces import (
     IComparedMachine,
     IProposingMachine,
@@ -28,6 +29,7 @@ from txraft.interfaces import (
     ITimeOfDayMachine,
     IVersionedMachine,
 )
+from txraft.machine_extras import MachineExtras, is_typed
 from txraft.testing.checks.machine_truth import START, Position, decoded
 
 SHOWN_BYTES = 200
@@ -331,6 +333,12 @@ class Answered:
     value: object
 
 
+class _NewestRules(MachineExtras):
+    """Makes a typed class follow this release's rules from its first entry on, even if a member is absent then."""
+
+    txraft_levels, txraft_level = (CURRENT,), CURRENT
+
+
 @implementer(IStateMachine)
 class Replica:
     """
@@ -363,6 +371,7 @@ class Replica:
         self._splitting = random.Random(self._process) if chronicle.splits else None
         with randomness_of(self._process):
             self.machine = make()
+        self.txraft_extras = _NewestRules() if is_typed(self.machine) else MachineExtras()
         if ITimedStateMachine.providedBy(self.machine):
             alsoProvides(self, ITimedStateMachine)
 
