@@ -9,7 +9,6 @@ def test_each_compared_sentence_has_the_words_of_the_releases():
     assert texts == {
         "ALL_IS_WELL": "Healthy",
         "BESIDE_STANDBY": "snapshots aren't compared while a server is on standby",
-        "CHANGED_AND_RAISED": "changed the state and then raised an exception",
         "CHECKS_PAUSED": "a deployment or a rebuild is under way",
         "DIGEST_FAILED": "its digest failed: ",
         "IN_SNAPSHOTS": "the snapshots",

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import warnings
+
 import attrs
 import pytest
 
 from txraft import Machine, command
-from txraft.admin.cli.raftctl import main
 from txraft.core.errors import InvariantBroken
-from txraft.testing import Cluster, MachineBroken, StateDiverged, replay, simulate
+from txraft.testing import Cluster, StateDiverged, replay, simulate
 from txraft.testing.shrinking import script
 from txraft.testing.simulation import Options, Simulation
 
 pytestmark = pytest.mark.gate
 
 LOGIN = f"{__name__}:Login"
-FOUND = r"Login.attempt changed the state and then raised an exception, at index \d+: ValueError: wrong password"
 
 
 class Login(Machine):
@@ -24,7 +24,14 @@ class Login(Machine):
     @command
     def attempt(self) -> None:
         self.failures += 1
-        raise ValueError("wrong password")
+        self._refuse()
+
+    def _refuse(self) -> None:
+        if self.failures:
+            raise ValueError("wrong password")
+
+    def check(self) -> None:
+        assert not self.failures
 
 
 class OrderedLogin(Login):
@@ -34,16 +41,10 @@ class OrderedLogin(Login):
 
 
 @pytest.mark.full
-def test_a_command_that_counts_a_failure_and_raises_gets_one_warning():
-    with pytest.warns(UserWarning, match=FOUND) as warned:
-        assert simulate(LOGIN, seeds=2, first_seed=10).seeds == 2
-    assert [warning.filename for warning in warned] == [__file__]
-
-
-@pytest.mark.full
-def test_strict_makes_it_a_failure():
-    with pytest.raises(MachineBroken, match=FOUND):
-        simulate(LOGIN, seeds=1, strict=True)
+@pytest.mark.parametrize("options", [{}, {"strict": True}, {"strict": False}])
+def test_a_command_that_changes_the_state_and_raises_is_undone_without_a_warning(options):
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        assert simulate(LOGIN, seeds=2, first_seed=10, **options).seeds == 2
 
 
 @pytest.mark.full
@@ -52,23 +53,11 @@ def test_it_hides_no_other_failure():
         simulate(f"{__name__}:OrderedLogin", seeds=1, strict=True)
 
 
-@pytest.mark.full
-def test_raftctl_simulate_fails_as_in_0_3(capsys):
-    assert main(["simulate", "--machine", LOGIN, "--seed", "0", "--jobs", "1"]) == 1
-    assert "VIOLATED by seed 0: MachineBroken: Login.attempt changed the state" in capsys.readouterr().out
-
-
-def test_a_script_fails_for_it_only_if_it_was_written_for_it(tmp_path):
+def test_a_script_that_was_written_for_such_a_command_passes(tmp_path):
     options, path = Options.expand(0, machine=LOGIN), tmp_path / "script.txt"
-    schedule = Simulation(options).schedule[:10]
-    path.write_text(script(options, schedule, "StateDiverged: a bug that is mended by now"))
-    with pytest.warns(UserWarning, match=FOUND):
-        replay(path)
-    path.write_text(
-        script(options, schedule, "MachineBroken: Login.attempt changed the state and then raised an exception")
-    )
-    with pytest.raises(MachineBroken, match=FOUND):
-        replay(path)
+    why = "MachineBroken: Login.attempt changed the state and then raised an exception"
+    path.write_text(script(options, Simulation(options).schedule[:10], why))
+    replay(path)
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -24,7 +24,7 @@ unprotected.protected = False
 @pytest.mark.full
 def test_a_result_that_cannot_travel_gets_one_warning_and_fails_no_run(capsys):
     with pytest.warns(UserWarning, match="result of a query can't be sent.*list_iterator") as warned:
-        simulate(f"{__name__}:lazy", first_seed=2, seeds=1, strict=True)
+        simulate(f"{__name__}:lazy", first_seed=2, seeds=1)
     assert len(warned) == 1
     for name, count in ("lazy", 1), ("unprotected", 0):
         assert main(["simulate", "--machine", f"{__name__}:{name}", "--seed", "2", "--jobs", "1"]) == 0

@@ -159,33 +159,6 @@ class Queue(Machine):
         self.waiting = {}
 
 
-class Hasty(Machine):
-    total: int
-
-    @command
-    def add(self, amount: int) -> None:
-        self.total += 1
-        self._require_enough(amount)
-
-    def _require_enough(self, amount: int) -> None:
-        # Only the simulation finds this, because the source check doesn't follow a `raise` across functions.
-        if amount < 5:
-            raise ValueError("too little")
-
-
-class Counting(Machine):
-    attempts: int
-
-    @command
-    def attempt(self) -> None:
-        self.attempts += 1  # keeps changes
-        raise ValueError("wrong password")
-
-    @command
-    def refuse(self) -> None:
-        raise ValueError("no")
-
-
 class Interrupted(Machine):
     total: int
 
@@ -337,18 +310,12 @@ def test_invented_calls_fit_the_types() -> None:
         (Diary, StateDiverged, r"PYTHONHASHSEED=. TZ=UTC"),
         (Typo, MachineBroken, r"AttributeError: 'Typo' object has no attribute 'totl', raised .*plugin.py:\d+"),
         (Limited, MachineBroken, r"check\(\) raised: AssertionError"),
-        (Hasty, MachineBroken, r"Hasty.add changed the state and then raised .*: too little, raised .*plugin.py:\d+"),
         (Queue, StateDiverged, r"after advance\(\) to .* ms at index"),
     ],
 )
 def test_the_simulation_finds_wrong_machines(machine: type[Machine], error: type[Exception], why: str) -> None:
     with pytest.raises(error, match=why):
-        simulate(f"{__name__}:{machine.__name__}", seeds=3, strict=True)
-
-
-@pytest.mark.full
-def test_a_command_may_say_that_it_keeps_its_changes() -> None:
-    assert simulate(f"{__name__}:Counting", seeds=1).seeds == 1
+        simulate(f"{__name__}:{machine.__name__}", seeds=3)
 
 
 def test_ctrl_c_ends_the_simulation_and_is_no_violation() -> None:

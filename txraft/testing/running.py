@@ -10,10 +10,7 @@ import time
 import warnings
 from collections.abc import Mapping
 
-import attrs
-
 from txraft.config_values import build_options
-from txraft.formats.sentences import CHANGED_AND_RAISED
 from txraft.testing.campaign import Failure, Totals
 from txraft.testing.faults.profiles import ALL, profile_of
 from txraft.testing.shrinking import parse_script, script, shrink
@@ -42,7 +39,7 @@ def simulate(
     profile: str = ALL,
     options: Mapping[str, str] | None = None,
     *,
-    strict: bool = False,
+    strict: bool = True,
 ) -> Totals:
     """
     Test a state machine in simulated clusters with faults, like `raftctl simulate --machine`. Return the totals.
@@ -55,8 +52,7 @@ def simulate(
     :param first_seed: the first run's seed.
     :param profile: the kind of faults, as for `raftctl simulate --profile`.
     :param options: the machine's settings, as in raft.conf.
-    :param strict: fail if a command of a typed machine changes the state and then raises an exception, as `raftctl
-        simulate` does. Otherwise, each such method gets one `UserWarning`.
+    :param strict: has no effect. A failed command that has changed the state always fails the run.
     :raises AssertionError: a run failed. The message says what is wrong, and which command repeats the run.
     :raises ConfigError: the machine can't be found, doesn't provide `ISimulatedPlugin`, or fails the source check.
     """
@@ -67,7 +63,7 @@ def simulate(
         run = Options.expand(seed, profile, machine, machine_options)
         began = time.process_time()
         try:
-            report = run_options(attrs.evolve(run, is_strict=strict))
+            report = run_options(run)
         except AssertionError as error:
             error.args = (
                 f"{error}\nTo repeat this run (add --scripts DIR to save a short script): {command_line(run)}",
@@ -79,10 +75,10 @@ def simulate(
 
 
 def _warn(report: Report, warned: set[str]) -> None:
-    """Issue a run's warnings to the caller of `simulate` or `replay`, skipping methods that are in `warned`."""
-    for method, message in report.warnings.items():
-        if method not in warned:
-            warned.add(method)
+    """Issue a run's warnings to the caller of `simulate` or `replay`, skipping those whose cause is in `warned`."""
+    for cause, message in report.warnings.items():
+        if cause not in warned:
+            warned.add(cause)
             warnings.warn(message, stacklevel=3)
 
 
@@ -90,15 +86,10 @@ def replay(path: str | os.PathLike[str]) -> None:
     """
     Run a script that `raftctl simulate --scripts` has written.
 
-    A command that changes the state and then raises an exception only gets a warning, unless the script was written
-    for that failure.
-
     :param path: the script's file.
     :raises AssertionError: the run fails, as it did when the script was written or in another way.
     """
-    text = pathlib.Path(path).read_text("utf-8")
-    options, schedule = parse_script(text)
-    _warn(Simulation(attrs.evolve(options, is_strict=CHANGED_AND_RAISED in text), schedule).run(), set())
+    _warn(Simulation(*parse_script(pathlib.Path(path).read_text("utf-8"))).run(), set())
 
 
 def write_regression(failure: Failure, directory: pathlib.Path) -> tuple[pathlib.Path, pathlib.Path]:

@@ -55,7 +55,6 @@ class MachineWorkload:
     the history is linearizable if all replicas agree, and if no request is answered from a state older than one that
     was used for an answer before the request started.
 
-    :ivar kept_changes: the result of `find_kept_changes`, set by `check_history`.
     :ivar stuck_results: a warning for each reason why a standby couldn't relay a plugin's result.
     """
 
@@ -66,7 +65,6 @@ class MachineWorkload:
         :param seed: decides how batches are split, and at which index a snapshot is restored.
         """
         self.outcomes = Outcomes()
-        self.kept_changes: dict[str, str] = {}
         self.stuck_results: dict[str, str] = {}
         # Every other run applies commands one at a time, so that an error names the right one.
         self.chronicle = Chronicle(splits=seed % 2 == 1)
@@ -157,9 +155,9 @@ class MachineWorkload:
         check_restore(self._build, self.chronicle, random.Random(self._seed))
         check_in_other_processes(self._reference, self._options, self.chronicle)
         if isinstance(self._plugin, ClassPlugin):
-            from txraft.testing.checks.kept_changes import find_kept_changes
+            from txraft.testing.checks.kept_changes import check_rollbacks
 
-            self.kept_changes = find_kept_changes(self._build(), self.chronicle)
+            check_rollbacks(self._build(), self.chronicle)
         return True
 
 
