@@ -269,8 +269,6 @@ class CommandFailed(TxraftError):
     """
     A command or query of a `txraft.Machine` raised an exception whose class isn't available to the caller.
 
-    If it was a command, any changes that it made before raising are not rolled back.
-
     :ivar type_name: the exception's type, with its module.
     """
 
@@ -359,11 +357,7 @@ class JobLost(TxraftError):
 
 
 class QueueFull(TxraftError):
-    """
-    A queue of `txraft.parts.Jobs` is full. No job was added.
-
-    If one of your commands called `put`, the changes that it made before that call are not rolled back.
-    """
+    """A queue of `txraft.parts.Jobs` is full. No job was added."""
 
 
 class TransferFailed(TxraftError):

@@ -157,7 +157,7 @@ def test_mistakes_are_named_and_change_nothing(site):
     status, _, err = site.raftctl("call balance bob")
     assert (status, err.startswith("balance raised KeyError: 'bob'."), "test_application.py:" in err) == (1, True, True)
     assert "Nothing was changed." in err
-    assert "before the exception are kept" in site.raftctl("call mails.renew 1 1 -1")[2]
+    assert "unless the command called keep_changes()" in site.raftctl("call mails.renew 1 1 -1")[2]
     error = json.loads(site.raftctl("call balance bob --json")[1])["error"]
     assert (error["exception"], error["attributes_json"]) == ("KeyError", "{}")
 
@@ -366,7 +366,7 @@ def test_database_shows_its_tables_and_a_failed_command_is_said_to_be_undone(mon
     assert site.raftctl("call order ann 5") == (0, "1", "")
     assert site.raftctl("show db") == (0, '{"orders": "1 row; use `raftctl sql`"}', "")
     assert json.loads(site.raftctl("show")[1])["db"] == {"orders": "1 row; use `raftctl sql`"}
-    assert site.raftctl("call order ann -5")[2].splitlines()[0].endswith("Nothing was changed.")
+    assert "Nothing was changed, unless" in site.raftctl("call order ann -5")[2].splitlines()[0]
 
 
 def test_result_that_is_too_long_is_an_error_that_says_that_the_method_has_run(site, monkeypatch):

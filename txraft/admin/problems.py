@@ -43,14 +43,13 @@ class Raised(TxraftError):
     A command or query ran and raised an exception.
 
     `exception` is the exception's class name, `text` is its message, and `notes` name the source lines that raised it.
+    `advice` says what has happened to the method's changes.
     """
 
-    def __init__(
-        self, message: str, exception: str, text: str, notes: list[str], may_have_changed: bool, attributes: str = "{}"
-    ) -> None:
+    def __init__(self, message: str, exception: str, text: str, notes: list[str], advice: str, attributes: str) -> None:
         super().__init__(message)
         self.attributes_json = attributes
-        self.exception, self.text, self.notes, self.may_have_changed = exception, text, notes, may_have_changed
+        self.exception, self.text, self.notes, self.advice = exception, text, notes, advice
 
 
 class CallUnknown(errors.OutcomeUnknown):
@@ -241,13 +240,7 @@ KINDS: dict[type[BaseException], Kind] = {
     BadRequest: Kind("bad_request", 400, "INVALID_SERVER", _NOTHING_DONE),
     BadArgument: Kind("bad_argument", 400, "ERROR", _NOTHING_DONE, ("argument",)),
     NotTyped: Kind("not_typed", 400, "ERROR", _NOTHING_DONE),
-    Raised: Kind(
-        "raised",
-        422,
-        "ERROR",
-        "Changes that the command made before the exception are kept.",
-        ("exception", "text", "notes", "attributes_json"),
-    ),
+    Raised: Kind("raised", 422, "ERROR", "", ("exception", "text", "notes", "attributes_json")),
     NotShown: Kind("not_shown", 500, "ERROR", "If this was a command, it has run; don't repeat it."),
     Unauthorized: Kind(
         "unauthorized",
@@ -352,8 +345,8 @@ def problem_of(error: BaseException) -> Problem:
             kind = attrs.evolve(kind, advice=_MAJORITY_MOVED if isinstance(error, NoLeaderToMove) else NO_LEADER)
     elif isinstance(error, errors.Quarantined):
         facts |= {"leader_id": error.leader_id, "leader_admin_address": error.admin_address or None}
-    elif isinstance(error, Raised) and not error.may_have_changed:
-        kind = attrs.evolve(kind, advice="Nothing was changed.")
+    elif isinstance(error, Raised):
+        kind = attrs.evolve(kind, advice=error.advice)
     elif isinstance(error, SlowStatement):
         facts["is_slow"] = True
     elif isinstance(error, CallUnknown):

@@ -194,10 +194,14 @@ class Application:
             data = convert() if self._forker is None or is_small else await self._child.run(self._forker.run, convert)
             return (data or b"").decode()
         except MethodRaised as error:
-            # A machine with a `Database` rolls the command back.
-            stays = method.is_command and getattr(self._machine, "transactions", None) is None
+            if not method.is_command:
+                advice = "Nothing was changed."
+            elif getattr(self._machine, "undo", None) is not None:
+                advice = "Nothing was changed, unless the command called keep_changes()."
+            else:
+                advice = "Changes that the command made before the exception are kept."
             message, attributes = f"{method.name} raised {error}", error.attributes_json()
-            raise Raised(message, error.name, error.message, error.notes, stays, attributes) from None
+            raise Raised(message, error.name, error.message, error.notes, advice, attributes) from None
         except (WrongResult, ChildFailed) as error:
             raise NotShown(f"the method {method.name} has run, but its result can't be shown: {error}") from None
         except UpgradePending as error:

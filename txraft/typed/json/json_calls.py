@@ -59,7 +59,7 @@ class WrongArguments(Exception):
 
 class MethodRaised(Exception):
     """
-    The command or query ran and raised an exception. Without a `Database`, a command's earlier changes remain.
+    The command or query ran and raised an exception.
 
     :ivar name: the name of the exception's class, without its module.
     :ivar message: the exception's text, not escaped.
