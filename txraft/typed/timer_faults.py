@@ -30,6 +30,9 @@ A timer counts as stuck if it is still due after this many consecutive calls of 
 A single call proves nothing, because the part's owner may have set the timer again.
 """
 
+SKIP_ADVICE = "To skip a failing item, catch its exception in wake, or call keep_changes() after removing it"
+"""The rollback of a failed `wake` restores the item that caused the failure, so each retry fails in the same way."""
+
 NO_RESULT = object()
 
 
@@ -104,7 +107,9 @@ class TimerFaults:
         if fault := self.faults.get(timer.wake_at):
             return "wake_at", f"{fault.what}, so its timer doesn't fire"
         left_due, fault = self._left_due.get(timer.wake, 0), self.faults.get(timer.wake)
-        if fault and (left_due or elapsed_ms - fault.elapsed_ms < REMEMBERED_MS):
+        if fault and left_due:
+            return "wake", f"{fault.what}, so its timer is still due. {SKIP_ADVICE}"
+        if fault and elapsed_ms - fault.elapsed_ms < REMEMBERED_MS:
             return "wake", f"{fault.what}, so it hasn't finished what was due"
         if left_due >= STUCK_WAKES:
             return "wake", "leaves its timer due; after wake, wake_at must return a later time, or None"
