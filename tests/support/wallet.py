@@ -62,7 +62,7 @@ class Wallet(Machine):
 
     def wake(self) -> None:
         while self.refunds:
-            account, amount = self.refunds.pop()
+            account, amount = self.refunds.pop(0)
             self.balances[account] += amount
 
     @query
