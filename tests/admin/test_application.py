@@ -19,6 +19,7 @@ from tests.support.stored import Shop
 from txraft import Machine, command, query
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
+from txraft.core.levels import Level
 from txraft.errors import ChildFailed
 from txraft.parts import Jobs
 from txraft.testing.world.cluster import Cluster
@@ -160,6 +161,11 @@ def test_mistakes_are_named_and_change_nothing(site):
     assert "unless the command called keep_changes()" in site.raftctl("call mails.renew 1 1 -1")[2]
     error = json.loads(site.raftctl("call balance bob --json")[1])["error"]
     assert (error["exception"], error["attributes_json"]) == ("KeyError", "{}")
+
+
+def test_the_caller_is_told_that_a_failed_command_keeps_its_changes_under_the_old_rule(monkeypatch):
+    monkeypatch.setattr(TypedStateMachine, "txraft_levels", (Level.V0_15,))
+    assert "before the exception are kept" in Site(monkeypatch).raftctl("call mails.renew 1 1 -1")[2]
 
 
 def test_methods_are_listed_with_signatures_and_docstrings(site):

@@ -10,6 +10,7 @@ from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, query
+from txraft.core.levels import CURRENT
 from txraft.parts import Jobs
 from txraft.typed import counts, state_machine
 from txraft.typed.calls.methods import encode_call
@@ -117,6 +118,11 @@ def test_a_bug_is_logged_once_for_each_line():
     assert "changed before that line stays changed" in first
     assert second.startswith("Bank.deposit raised AssertionError") and " at test_counts.py:" in second
     assert third.startswith("Bank.lottery raised IndexError") and " at test_counts.py:" in third
+
+
+def test_a_bug_that_was_rolled_back_gets_no_warning_about_its_changes():
+    [warning] = warnings_of(Log.of_level(CURRENT, Bank), (Bank.close, "bob"))
+    assert "This looks like a bug" in warning and "stays changed" not in warning
 
 
 def test_an_exception_on_purpose_is_not_logged_nor_that_of_a_query_outside_of_a_server():

@@ -150,11 +150,12 @@ def test_commands_change_the_state_and_queries_see_it() -> None:
     assert ask(machine, Auction.winners) == {"ann", "bob"}
 
 
-def test_an_exception_is_the_result_and_earlier_changes_stay() -> None:
-    machine = founded(Auction)
+@pytest.mark.parametrize(("level", "total"), [(Level.V0_15, 102), (CURRENT, 1)])
+def test_an_exception_is_the_result_and_earlier_changes_stay_only_under_the_old_rule(level: Level, total: int) -> None:
+    machine = founded(Auction, level)
     with pytest.raises(ValueError, match="101 is too much"):
         call(machine, 1, Auction.bid, "ann", 101)
-    assert call(machine, 2, Auction.bid, "ann", 1) == 102
+    assert call(machine, 2, Auction.bid, "ann", 1) == total
 
 
 def test_an_exception_says_where_it_was_raised() -> None:

@@ -99,15 +99,15 @@ def test_a_long_integer_changes_neither_an_error_nor_an_initial_value():
     assert raised.value.args == (LONG, b"abc", math.inf)
 
 
-@pytest.mark.parametrize("level", [Level.V0_2, CURRENT])
-def test_a_result_that_is_too_deep_is_an_error_of_the_caller(level):
+@pytest.mark.parametrize(("level", "kept_calls"), [(Level.V0_2, 3), (Level.V0_15, 3), (CURRENT, 1)])
+def test_a_result_that_is_too_deep_is_an_error_of_the_caller(level, kept_calls):
     replica = founded(Odd, level)
     # The rules of 0.2 have only Python's limit, and from 3.12 on, a level takes one frame instead of two.
     depth = 1200 if level == Level.V0_2 and sys.version_info >= (3, 12) else 600
     for method, args in ((Odd.nest, [depth]), (Odd.nest, [50_000]), (Odd.circle, [])):
         with pytest.raises(TypeError, match="the result is nested in more than 400 levels, or contains itself"):
             call(replica, method, *args)
-    assert (call(replica, Odd.nest, 2), replica.machine.calls) == ([[0]], 3)
+    assert (call(replica, Odd.nest, 2), replica.machine.calls) == ([[0]], kept_calls)
 
 
 @pytest.mark.gate
