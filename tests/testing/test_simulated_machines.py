@@ -379,3 +379,11 @@ def test_replay_runs_a_script(tmp_path):
     path.write_text(script(simulation.options, simulation.schedule, "why"))
     with pytest.raises(MachineBroken):
         replay(path)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("seed", [43, 68])
+def test_replicas_with_different_histories_after_a_disks_rollback_are_not_the_machines_fault(seed):
+    simulation = Simulation(Options.expand(seed, "rollbacks", "tests.support.migrating.bank_v1:Bank"))
+    simulation.run()
+    assert simulation.cluster.record.histories.is_forked

@@ -30,7 +30,7 @@ from txraft.interfaces import (
     IVersionedMachine,
 )
 from txraft.machine_extras import MachineExtras, is_typed
-from txraft.testing.checks.machine_truth import START, Position, decoded
+from txraft.testing.checks.machine_truth import START, Histories, Position, decoded
 
 SHOWN_BYTES = 200
 """Longest part of a command, a result or a snapshot that an error message shows."""
@@ -253,10 +253,12 @@ class Chronicle:
     A record of all steps with their results, and all queries with their answers, against which replicas are compared.
 
     :param splits: whether each replica gets the commands in different batches. Otherwise it gets them one at a time.
+    :ivar histories: once these have forked, replicas may have different commands at one index, and aren't compared.
     """
 
     def __init__(self, splits: bool) -> None:
         self.splits = splits
+        self.histories = Histories()
         self.entries: dict[Position, Entry] = {}
         self.questions: list[Question] = []
         self._hint = _BATCHES_HINT if splits else ""
@@ -266,7 +268,7 @@ class Chronicle:
     def check_result(self, replica: str, position: Position, what: bytes | int, time_ms: int, result: str) -> None:
         """Record a step's result, and raise `StateDiverged` if another replica returned a different result."""
         entry = self.entries.setdefault(position, Entry(what, time_ms, result, replica))
-        if entry.result != result:
+        if entry.result != result and not self.histories.is_forked:
             self.fail_result(position, replica, result)
 
     def wants_snapshot(self, index: int) -> bool:
@@ -279,7 +281,7 @@ class Chronicle:
         if entry.chunks is None:
             entry.chunks, entry.replica_of_chunks = chunks, replica
             self._stride = 1 + max(0, sum(map(len, chunks)) - SMALL_SNAPSHOT_BYTES) // SNAPSHOT_BYTES_PER_INDEX
-        elif entry.chunks != chunks:
+        elif entry.chunks != chunks and not self.histories.is_forked:
             self.fail_state(position, replica, chunks)
 
     def fail_result(self, position: Position, replica: str, found: str) -> NoReturn:
@@ -462,7 +464,8 @@ class Replica:
         """
         index = self.position[0]
         with randomness_of(f"{self._process} {self.position}"):
-            chunks = self._chronicle.entries[self.position].chunks if index else take_snapshot(self.machine)
+            is_recorded = index and not self._chronicle.histories.is_forked
+            chunks = self._chronicle.entries[self.position].chunks if is_recorded else take_snapshot(self.machine)
             value = ask(self.machine, request)
             if chunks is not None and (changed := take_snapshot(self.machine)) != chunks:
                 place, before, after = where_they_differ(chunks, changed)
