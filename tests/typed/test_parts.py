@@ -473,11 +473,11 @@ def test_wrong_arguments_from_the_leader_are_logged(answer: object, message: str
     assert message in str(events[0]["log_failure"].value)
 
 
-def test_an_exception_of_the_leaders_command_is_logged() -> None:
+def test_a_repeated_exception_of_the_leaders_command_is_logged_once() -> None:
     replica = started(Asking)
     replica.machine.answer = ("no",)
     with capturedLogs() as events:
-        replica.apply(5, [replica.next_command(1)], 0)
+        replica.apply(5, [replica.next_command(1)] * 3, 0)
     assert [*map(formatEvent, events)] == ["the leader's command Asking.take raised ValueError: no"]
 
 
