@@ -7,8 +7,7 @@ What a user declares: `Machine`, its methods, parts, hooks, timers and transacti
   only with their revision (`revisions`). If a revision adds a name that a subclass already has, the subclass wins.
 - A hook is code, not state. A part looks it up in its owners' classes, so snapshots and migrations needn't handle
   hooks.
-- With a database, a command that raises an exception is rolled back. txraft's other parts then undo their changes, too
-  (`transactions`).
+- A command that raises an exception is rolled back, in the user's machine and in all parts (`transactions`).
 - If an enum or a named tuple is renumbered, the tags of the methods that use it are altered with a mark (`numbering`).
   Tags that included the members' names would need no marks, but would break old clients.
 """
