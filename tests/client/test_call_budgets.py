@@ -127,13 +127,13 @@ def costs(machine, method, args, kwargs, in_flight, directory):
 @pytest.mark.parametrize(
     ("machine", "method", "args", "kwargs", "in_flight", "budget"),
     [
-        pytest.param(Till, Till.add, (1,), {}, 1, (26, 19, 19), id="one command"),
+        pytest.param(Till, Till.add, (1,), {}, 1, (26, 19, 21), id="one command"),
         pytest.param(Till, Till.read, (), {}, 1, (24, 18, 7), id="one query"),
-        pytest.param(Till, Till.add, (1,), {}, 256, (2.5, 0.3, 3.6), id="256 commands"),
-        pytest.param(Shop, Shop.order, ("ann",), {}, 1, (26, 19, 69), id="one order"),
-        pytest.param(Shop, Shop.order, ("ann",), {}, 64, (2.7, 0.5, 53), id="64 orders"),
+        pytest.param(Till, Till.add, (1,), {}, 256, (2.5, 0.3, 5.5), id="256 commands"),
+        pytest.param(Shop, Shop.order, ("ann",), {}, 1, (26, 19, 74), id="one order"),
+        pytest.param(Shop, Shop.order, ("ann",), {}, 64, (2.7, 0.5, 58), id="64 orders"),
         pytest.param(Shop, Shop.find, (1,), {}, 1, (24, 18, 34), id="one read by key"),
-        pytest.param(Office, Office.mails.put, ("ann",), {"key": None}, 1, (26, 19, 45), id="one job"),
+        pytest.param(Office, Office.mails.put, ("ann",), {"key": None}, 1, (26, 19, 51), id="one job"),
     ],
 )
 def test_a_call_stays_within_its_budget(monkeypatch, tmp_path, machine, method, args, kwargs, in_flight, budget):

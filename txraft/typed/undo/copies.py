@@ -29,9 +29,9 @@ ABSENT: Any = object()
 
 def copy_step(container: Any) -> tuple[Callable[..., None], Any, Any, Any]:
     """Return the step that restores the present items of a container, and their order."""
-    if isinstance(container, OrderedDict):
-        return _refill_ordered, container, None, dict(OrderedDict.items(container))
     if isinstance(container, dict):
+        if isinstance(container, OrderedDict):
+            return _refill_ordered, container, None, dict(OrderedDict.items(container))
         return _refill_dict, container, None, dict.copy(container)
     if isinstance(container, bytearray):
         # `clear` would fail while a memoryview exists.

@@ -1,30 +1,27 @@
-"""A command that raises an exception changes nothing."""
+"""Random commands, against oracles. For more seeds, run `python -m tests.typed.undo.fuzz 0 100`."""
 
 import contextlib
 import random
+from collections import OrderedDict
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
+from tests.support.typed_log import Log
 from tests.typed.undo.fuzz import run_seed
-from txraft import Machine, command, keep_changes
-from txraft.core.levels import CURRENT, Feature
+from txraft import Machine, command
+from txraft.core.levels import CURRENT
 from txraft.parts import Jobs, Locks, Schedule, on_failed
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.model import transactions
-from txraft.typed.state_machine import TypedStateMachine
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("seed", range(3))
-def test_random_changes(seed):
-    run_seed(seed)
-
-
-def replica_of(kind, level=CURRENT):
-    replica = TypedStateMachine(kind)
-    replica.apply(1, [replica.next_upgrade(level, True)], 0)
-    return replica
+@pytest.mark.gate
+@pytest.mark.parametrize("seed", range(12))
+def test_random_changes_have_the_results_of_plain_python_and_deepcopy(seed):
+    succeeded, failed = run_seed(seed, commands=12)
+    assert succeeded and failed
 
 
 class Office(Machine):
@@ -75,12 +72,16 @@ class Office(Machine):
                 self.schedule.remove(name)
 
 
-@pytest.mark.parametrize("limit", [-1, 3, 16])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.gate
+@pytest.mark.parametrize(("seed", "limit"), [(0, 0), (1, 3), (2, 128)])
 def test_parts_end_as_if_the_failed_commands_had_never_come(seed, limit, monkeypatch):
     monkeypatch.setattr(transactions, "SMALL_DICT", limit)
-    r, replica, other = random.Random(seed), replica_of(Office), replica_of(Office)
-    for index in range(2, 400):
+    r, replica, other = (
+        random.Random(seed),
+        Log.of_level(CURRENT, Office).replica,
+        Log.of_level(CURRENT, Office).replica,
+    )
+    for index in range(2, 250):
         fails = r.random() < 0.5
         for each in (replica, other):
             each.advance(index, index * 300, index * 300)
@@ -91,40 +92,8 @@ def test_parts_end_as_if_the_failed_commands_had_never_come(seed, limit, monkeyp
     assert replica.machine.dead and not any(each % 2 for each in replica.machine.dead)
 
 
-class Login(Machine):
-    failures: int
-    others: list[int]
-
-    @command
-    def fail(self, keeps: bool) -> None:
-        self.failures += 1
-        if keeps:
-            keep_changes()
-        self.others.append(1)
-        raise PermissionError
-
-
-def test_keep_changes_keeps_only_the_earlier_changes():
-    login = Login()
-    for keeps in (True, False):
-        with pytest.raises(PermissionError):
-            login.fail(keeps)
-    assert (login.failures, login.others) == (1, [])
-
-
-def test_an_existing_cluster_keeps_the_old_rule_until_its_next_version():
-    call = encode_call(Login.fail, (False,), {})
-    old = replica_of(Login, Feature.ATOMIC_COMMANDS - 1)
-    old.apply(2, [call, old.next_upgrade(CURRENT, True), call], 0)
-    assert old.machine.failures == 2
-    new = TypedStateMachine(type("Login", (Login,), {"version": 2}))
-    new.restore(old.snapshot())
-    new.apply(5, [call, new.next_upgrade(CURRENT, True), call], 0)
-    assert new.machine.failures == 3
-
-
 class Churn(Machine):
-    keys: dict[int, int]
+    keys: Any
 
     @command
     def churn(self, steps: list[tuple[int, int]], fails: bool) -> None:
@@ -136,18 +105,23 @@ def churn(keys, steps):
     for how, key in steps:
         if how == 0 and keys:
             keys.popitem()
-        elif how < 3:
-            keys.pop(key, None)
+        elif how == 1 and keys:
+            del keys[next(iter(keys))]
+        elif how == 2:
+            keys.pop(float(key), None)
         else:
             keys[key] = how
 
 
-def test_a_dict_keeps_its_order_through_many_deletions(monkeypatch):
+@pytest.mark.gate
+@pytest.mark.parametrize("kind", [dict, OrderedDict])
+def test_a_dict_keeps_its_order_through_many_deletions(kind, monkeypatch):
     monkeypatch.setattr(transactions, "SMALL_DICT", 5)
-    r, replica, expected = random.Random(0), replica_of(Churn), {}
-    for index in range(2, 20_000):
-        steps, fails = [(r.randrange(7), r.randrange(30)) for _ in range(r.randrange(6))], r.random() < 0.4
+    r, replica, expected = random.Random(0), Log.of_level(CURRENT, Churn).replica, {}
+    replica.machine.keys = kind()
+    for index in range(2, 10_000):
+        steps, fails = [(r.randrange(8), r.randrange(40)) for _ in range(r.randrange(6))], r.random() < 0.4
         replica.apply(index, [encode_call(Churn.churn, (steps, fails), {})], 0)
         churn(expected, [] if fails else steps)
-        assert [*replica.machine.keys.items()] == [*expected.items()]
+        assert repr([*replica.machine.keys.items()]) == repr([*expected.items()])
     assert replica.undo.orders

@@ -1,0 +1,52 @@
+"""`library` is a module that txraft takes for an installed library, so that it doesn't rewrite its code."""
+
+import sys
+import types
+
+SOURCE = """
+import functools
+
+def fill(items):
+    items.append("filled")
+
+class Filler:
+    calls = 0
+
+    def __lshift__(self, items):
+        fill(items)
+
+    __rrshift__ = __getitem__ = __ilshift__ = __lshift__
+
+    def __setitem__(self, key, items):
+        self.target = items
+
+    def run(self):
+        fill(self.target)
+
+class Metric:
+    def __init__(self):
+        self.values = {}
+
+    def count(self, name):
+        self.values[name] = self.values.get(name, 0) + 1
+
+def retrying(function):
+    @functools.wraps(function)
+    def wrapper(*arguments):
+        try:
+            return function(*arguments)
+        except KeyError:
+            return function(*arguments)
+    return wrapper
+
+def memoized(function):
+    known = {}
+    @functools.wraps(function)
+    def wrapper(key):
+        return known[key] if key in known else known.setdefault(key, function(key))
+    return wrapper
+"""
+
+library = sys.modules["some_library"] = types.ModuleType("some_library")
+library.__file__ = "/site-packages/some_library.py"
+exec(compile(SOURCE, library.__file__, "exec"), vars(library))
