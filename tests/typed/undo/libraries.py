@@ -23,6 +23,25 @@ class Filler:
     def run(self):
         fill(self.target)
 
+def ignore(anything):
+    pass
+
+def fill_row(machine):
+    fill(machine.rows[2].tags)
+
+class Cache:
+    def __init__(self):
+        self.values = {}
+
+    def __getitem__(self, key):
+        return self.values[key]
+
+    def __setitem__(self, key, value):
+        self.values[key] = value
+
+    def __delitem__(self, key):
+        del self.values[key]
+
 class Metric:
     def __init__(self):
         self.values = {}

@@ -109,7 +109,11 @@ def churn(keys, steps):
             del keys[next(iter(keys))]
         elif how == 2:
             keys.pop(float(key), None)
-        else:
+        elif how == 3 and (undo := transactions.ACTIVE.undo):
+            # As a hook does that fails.
+            with contextlib.suppress(ZeroDivisionError):
+                undo.run(lambda key=key: (churn(keys, [(2, key), (4, key + 1), (1, 0)]), 1 / 0))
+        elif how > 3:
             keys[key] = how
 
 
@@ -120,7 +124,7 @@ def test_a_dict_keeps_its_order_through_many_deletions(kind, monkeypatch):
     r, replica, expected = random.Random(0), Log.of_level(CURRENT, Churn).replica, {}
     replica.machine.keys = kind()
     for index in range(2, 10_000):
-        steps, fails = [(r.randrange(8), r.randrange(40)) for _ in range(r.randrange(6))], r.random() < 0.4
+        steps, fails = [(r.randrange(9), r.randrange(40)) for _ in range(r.randrange(6))], r.random() < 0.4
         replica.apply(index, [encode_call(Churn.churn, (steps, fails), {})], 0)
         churn(expected, [] if fails else steps)
         assert repr([*replica.machine.keys.items()]) == repr([*expected.items()])

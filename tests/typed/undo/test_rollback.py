@@ -5,6 +5,7 @@ import copy
 import functools
 import gc
 import heapq
+import operator
 import pickle
 import sys
 import threading
@@ -12,10 +13,13 @@ import tracemalloc
 import types
 import weakref
 from collections import defaultdict
+from collections.abc import MutableMapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
+import attrs
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
@@ -80,7 +84,7 @@ class Wallet(Machine):
         problems = sorted(self.cents)
         problems.append("end")
         self.history.append("x")
-        raise ValueError(problems, self.history)
+        raise ValueError(problems, self.history)  # is undone
 
     @command
     def unencodable(self) -> Any:
@@ -178,7 +182,7 @@ class Office(Machine):
         if job.payload == "keeps":
             keep_changes()
         self.notes.append("more")
-        raise KeyError
+        raise KeyError  # is undone
 
     @command
     def fail(self, payload: str, raises: bool) -> None:
@@ -193,7 +197,7 @@ class Office(Machine):
     def wake(self) -> None:
         self.is_due = False
         self.notes.append("woken")
-        raise KeyError
+        raise KeyError  # is undone
 
 
 @pytest.mark.parametrize(
@@ -383,6 +387,114 @@ def test_a_copy_of_a_plain_object_has_its_own_transactions(copier):
         other.retried(True)
     other.retried(False)
     assert (machine.tags, other.tags) == ([], ["try", "try"])
+
+
+class Rule:
+    def __init__(self, text):
+        self.text = text
+
+
+@functools.singledispatch
+def add_to(target, number):
+    raise NotImplementedError
+
+
+@add_to.register
+def _(target: list, number):
+    target.append(number)
+
+
+@functools.cache
+def adder(number):
+    return lambda items: items.append(number)
+
+
+CACHE, LOCAL, RULE_OF = library.Cache(), threading.local(), functools.cache(Rule)
+
+
+@attrs.define
+class Refusal(Exception):
+    names: list[str]
+
+
+class Idioms(Machine):
+    items: list[int] = [0]
+    rows: dict[int, Row] = {1: Row()}
+
+    @query
+    def warm_up(self) -> None:
+        adder(5)
+
+    @command
+    def change(self, how: str) -> None:
+        match how:
+            case "dispatch":
+                add_to(self.items, 1)
+            case "closure":
+                adder(5)(self.items)
+            case "partial":
+                defaultdict(functools.partial(heapq.heappop, self.items))["missing"]
+            case "reduce":
+                functools.reduce(operator.iadd, [[1]], self.items)
+            case "mixin":
+                MutableMapping.update(self.rows, {2: Row()})
+            case "moved":
+                row = self.rows.pop(1)
+                library.ignore(self)
+                self.rows[2] = row
+                library.fill_row(self)
+        raise KeyError(self.items != [0] or self.rows != {1: Row()})
+
+    @command
+    def fill_caches(self) -> None:
+        groups = defaultdict(list)
+        groups["a"].append(1)
+        CACHE["groups"] = LOCAL.groups = groups
+        raise KeyError(RULE_OF("a").text)
+
+    @command
+    def refuse(self) -> None:
+        names = sorted("ab")
+        names.append("c")
+        raise ExceptionGroup("", [Refusal(names), ValueError(Rule("d"))]) from KeyError(names)
+
+
+@pytest.mark.parametrize("how", ["dispatch", "closure", "partial", "reduce", "mixin", "moved"])
+def test_an_indirect_change_is_undone(how):
+    log = Log.of_level(CURRENT, Idioms)
+    log.ask(Idioms.warm_up)
+    with pytest.raises(KeyError, match="True"):
+        log.call(Idioms.change, how)
+    assert log.replica.state() == {"items": [0], "rows": {1: Row()}}
+
+
+def test_a_cache_keeps_no_value_that_the_rollback_has_taken_apart():
+    with pytest.raises(KeyError):
+        Idioms().fill_caches()
+    assert (CACHE.values, vars(LOCAL), RULE_OF("a").text) == ({}, {}, "a")
+
+
+def test_the_members_and_the_cause_of_an_exception_keep_their_values():
+    with pytest.raises(ExceptionGroup) as raised:
+        Idioms().refuse()
+    refusal, other = raised.value.exceptions
+    assert (refusal.names, other.args[0].text, raised.value.__cause__.args) == ([*"abc"], "d", ([*"abc"],))
+
+
+def test_a_command_that_was_a_mock_for_the_first_object_has_a_rollback_afterwards():
+    class Late(Machine):
+        items: list[int]
+
+        @command
+        def fail(self) -> None:
+            self.items.append(1)
+            raise KeyError
+
+    with mock.patch.object(Late, "fail"):
+        Late()
+    with pytest.raises(KeyError):
+        (late := Late()).fail()
+    assert late.items == []
 
 
 # -- costs

@@ -22,6 +22,7 @@ ATOMS = SMALL_VALUES | {str, bytes, complex, range}
 """The common types whose objects can't change, and contain nothing that can."""
 DICTS = frozenset({dict, defaultdict, Counter, OrderedDict})
 CONTAINERS = DICTS | {list, set, deque, bytearray}
+BUILT_IN = ATOMS | CONTAINERS | {tuple, frozenset}
 
 ABSENT: Any = object()
 """The old value of a key or an attribute that didn't exist."""

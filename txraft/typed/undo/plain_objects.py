@@ -11,6 +11,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
+from itertools import chain
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -18,24 +19,28 @@ from txraft.typed.model.machine import ENTRY_ATTRIBUTES, WRAPPER, Machine, root_
 from txraft.typed.model.parts import parts_in
 from txraft.typed.model.scope import RUNNING
 from txraft.typed.model.transactions import ACTIVE, Undo
-from txraft.typed.undo.adoption import add_homes, for_each_class, is_own, module_of
+from txraft.typed.undo.adoption import MAX_CLASSES, add_homes, is_own, module_of
 from txraft.typed.undo.callees import callee
 from txraft.typed.undo.rewriting import Role
 from txraft.typed.undo.saving import watch
 from txraft.typed.undo.twins import ROLES, rewrite
 from txraft.user_code.ownership import is_framework
+from txraft.util.decorators import functions_of
 
 
 def prepare(machine: Machine) -> None:
     """Make the commands and timers of a machine and its parts begin a transaction if they are called directly."""
     for part in parts_in(machine).values():
-        for name, wrapper in _wrappers(type(part)).items():
+        # The first object may be made while a test has replaced a command with a mock.
+        kind: Any = type(part)
+        ids = chain.from_iterable(map(id, vars(base).values()) for base in kind.__mro__)
+        for name, wrapper in _wrappers(kind, *ids).items():
             # A machine with a `Database` has wrappers of its own.
             vars(part).setdefault(name, MethodType(wrapper, part))
 
 
-@for_each_class
-def _wrappers(kind: Any) -> dict[str, Callable[..., Any]]:
+@functools.lru_cache(MAX_CLASSES)
+def _wrappers(kind: Any, *_: int) -> dict[str, Callable[..., Any]]:
     """Rewrite the commands of a class. Return a wrapper for each one with which that is impossible."""
     add_homes([kind])
     found = {}
@@ -45,8 +50,8 @@ def _wrappers(kind: Any) -> dict[str, Callable[..., Any]]:
             continue
         if type(member) is FunctionType and is_framework(module_of(member)):
             continue  # A built-in part validates before it changes anything.
-        is_usual = type(member) is FunctionType and not member.__code__.co_flags & _SUSPENDS
-        if not (is_usual and is_own(module_of(member)) and rewrite(member, Role.COMMAND)):
+        own = [it for it in functions_of(member) if is_own(module_of(it)) and not it.__code__.co_flags & _SUSPENDS]
+        if not (own and rewrite(own[0], Role.COMMAND) and own[0] is member):
             found[name] = _wrapper(name, method)
     return found
 
@@ -78,7 +83,10 @@ def needs_transaction(machine: object = None, *_: object) -> bool:
 def call_again(machine: Machine, /, *arguments: Any, **keywords: Any) -> Any:
     """Call the calling command again, in a transaction."""
     __tracebackhide__ = True  # For pytest.
-    return run(machine, ROLES[id(sys._getframe(1).f_code)][0], machine, *arguments, **keywords)
+    if id(code := sys._getframe(1).f_code) in ROLES:
+        return run(machine, ROLES[id(code)][0], machine, *arguments, **keywords)
+    # cloudpickle has copied the twin from another process.
+    return run(machine, getattr(machine, code.co_name), *arguments, **keywords)
 
 
 def run(machine: Machine, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:

@@ -25,6 +25,8 @@ KNOWN_CODE: dict[int, CodeType] = {}
 """The code that records its own changes or makes none, by its `id`. Hashing code would be slow."""
 ROLES: dict[int, tuple[FunctionType, Role]] = {}
 """Maps the `id` of each twin that has a `Role` to its function and that role."""
+_INNER_CODE: dict[int, CodeType] = {}
+"""The code without barriers inside the twins, by its `id`. It may differ from the original, but has the same source."""
 _PYTEST = "@pytest_ar"
 """The global variable with which pytest's version of an `assert` statement reaches the module that has written it."""
 
@@ -46,7 +48,10 @@ def rewrite(function: FunctionType, role: Role = Role.NONE) -> bool:
         WRITTEN[id(twin)] = twin, code
         if role:
             ROLES[id(twin)] = function, role
-    KNOWN_CODE.update({id(each): each for each in codes_in(twin)})
+    for each in codes_in(twin):
+        # What the first body defines has no barriers. It gets a twin of its own if a transaction calls it.
+        is_known = twin is code or id(_barriers()) in map(id, each.co_consts)
+        (KNOWN_CODE if is_known else _INNER_CODE)[id(each)] = each
     function.__code__ = twin if twin is not code else function.__code__
     return True
 
@@ -72,7 +77,7 @@ def _twin_of(code: CodeType, file: str, source: str | bytes, pytest: Any, role: 
     try:
         with without_warnings():
             written, definitions = _parsed(file, source, pytest)
-            if code not in written:
+            if code not in written and id(code) not in _INNER_CODE:
                 return None
             node, class_name = _definition_of(code, definitions[code.co_name, code.co_firstlineno])
             if (module := module_with_twin(node, code, class_name, role)) is None:
@@ -82,7 +87,7 @@ def _twin_of(code: CodeType, file: str, source: str | bytes, pytest: Any, role: 
         # Such as syntax of a future Python that `rewriting` doesn't know. The callers then copy the state.
         return None
     twin = next(each for each in codes_in(compiled) if each.co_name == code.co_qualname)
-    twin = _linked(twin, importlib.import_module("txraft.typed.undo.barriers"))
+    twin = _linked(twin, _barriers())
     is_fitting = twin.co_freevars == code.co_freevars
     return twin.replace(co_name=code.co_name, co_flags=code.co_flags) if is_fitting else None
 
@@ -130,6 +135,10 @@ def _start_of(node: Any) -> tuple[int, int]:
 
 def _end_of(node: Any) -> tuple[int, int]:
     return node.end_lineno, node.end_col_offset
+
+
+def _barriers() -> object:
+    return importlib.import_module("txraft.typed.undo.barriers")  # It imports this module.
 
 
 def _linked(code: CodeType, barriers: object) -> CodeType:
