@@ -23,6 +23,10 @@ class Filler:
     def run(self):
         fill(self.target)
 
+def fill_each(source):
+    for items in source() if callable(source) else source:
+        fill(items)
+
 def ignore(anything):
     pass
 

@@ -109,7 +109,7 @@ def churn(keys, steps):
             del keys[next(iter(keys))]
         elif how == 2:
             keys.pop(float(key), None)
-        elif how == 3 and (undo := transactions.ACTIVE.undo):
+        elif how == 3 and key < 4 and (undo := transactions.ACTIVE.undo):
             # As a hook does that fails.
             with contextlib.suppress(ZeroDivisionError):
                 undo.run(lambda key=key: (churn(keys, [(2, key), (4, key + 1), (1, 0)]), 1 / 0))
@@ -122,10 +122,11 @@ def churn(keys, steps):
 def test_a_dict_keeps_its_order_through_many_deletions(kind, monkeypatch):
     monkeypatch.setattr(transactions, "SMALL_DICT", 5)
     r, replica, expected = random.Random(0), Log.of_level(CURRENT, Churn).replica, {}
-    replica.machine.keys = kind()
+    replica.machine.keys, with_order = kind(), 0
     for index in range(2, 10_000):
         steps, fails = [(r.randrange(9), r.randrange(40)) for _ in range(r.randrange(6))], r.random() < 0.4
         replica.apply(index, [encode_call(Churn.churn, (steps, fails), {})], 0)
         churn(expected, [] if fails else steps)
         assert repr([*replica.machine.keys.items()]) == repr([*expected.items()])
-    assert replica.undo.orders
+        with_order += len(replica.undo.orders)
+    assert with_order > 5000

@@ -274,6 +274,10 @@ class Sheet(Machine):
                 library.fill(items=tags)
             case "callback":
                 [*map(library.fill, [tags])]
+            case "lambda":
+                library.fill_each(lambda: [self.row.tags])
+            case "generator":
+                library.fill_each(self.row.tags for _ in range(1))
             case "attribute":
                 filler.target = tags
                 filler.run()
@@ -319,6 +323,8 @@ class Sheet(Machine):
         self.rows[2].text += "x"
         heapq.heappush(self.heap, heapq.heappop(self.heap))
         self._decorated()
+        library.fill_each(lambda: [self.rows[3].tags])
+        library.fill_each(self.rows[each].tags for each in [4])
         raise KeyError
 
     @library.retrying
@@ -342,7 +348,10 @@ class Sheet(Machine):
 
 @pytest.mark.parametrize(
     "how",
-    ["call", "callback", "attribute", "setattr", "item", "operator", "reflected", "in place", "comprehension", "class"],
+    [
+        *("call", "callback", "lambda", "generator", "attribute", "setattr", "item"),
+        *("operator", "reflected", "in place", "comprehension", "class"),
+    ],
 )
 def test_what_a_library_writes_is_undone(how):
     sheet = Sheet()
@@ -604,15 +613,15 @@ def test_a_helper_that_another_thread_calls_during_a_command_is_not_undone():
 
         @command
         def fail(self) -> None:
-            note(self.notes, "command")
+            note(self.notes, "command"), note(shared, "command")
             began.set()
             assert done.wait(10)
             raise KeyError
 
-    began, done, others, machine = threading.Event(), threading.Event(), ["first"], Waiting()
-    thread = threading.Thread(target=lambda: (began.wait(10), note(others, "thread"), done.set()))
+    began, done, shared, machine = threading.Event(), threading.Event(), [], Waiting()
+    thread = threading.Thread(target=lambda: (began.wait(10), note(shared, "thread"), done.set()))
     thread.start()
     with pytest.raises(KeyError):
         machine.fail()
     thread.join()
-    assert (machine.notes, others) == ([], ["first", "thread"])
+    assert (machine.notes, shared) == ([], ["thread"])

@@ -58,3 +58,30 @@ def test_a_rollback_restores_the_state_of_its_savepoint(seed, monkeypatch):
             undo.commit()
         elif opened:
             change(undo, vars(machine), rng)
+
+
+@pytest.mark.gate
+def test_a_dict_keeps_its_order_through_savepoints_copies_and_deletions(monkeypatch):
+    monkeypatch.setattr(transactions, "SMALL_DICT", 2)
+    for seed in range(600):
+        rng, keys, opened = random.Random(seed), dict.fromkeys(range(12)), []
+        undo = Undo()
+        for _ in range(80):
+            choice, key = rng.randrange(12), rng.randrange(16)
+            if not opened or (choice < 2 and len(opened) < 3):
+                opened.append([*keys])
+                undo.begin()
+            elif choice < 4:
+                undo.rollback()
+                assert [*keys] == opened.pop(), seed
+            elif choice < 6:
+                opened.pop()
+                undo.commit()
+            elif choice == 6:
+                undo.content(keys)
+            elif choice < 9:
+                undo.deletion(keys, key)
+                keys.pop(key, None)
+            else:
+                undo.item(keys, key)
+                keys[key] = None
