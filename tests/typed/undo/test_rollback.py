@@ -5,6 +5,7 @@ import copy
 import functools
 import gc
 import heapq
+import json
 import operator
 import pickle
 import sys
@@ -303,6 +304,10 @@ class Sheet(Machine):
 
         raise KeyError(len(tags))
 
+    @functools.cached_property
+    def tag_count(self) -> int:
+        return len(self.row.tags)
+
     @command
     def use_variables(self) -> None:
         global errors
@@ -310,7 +315,7 @@ class Sheet(Machine):
         SEEN["new"] = 1
         METRIC.count("calls")
         self.row.tags.append("new")
-        raise KeyError(self.row.count, len(cached("ab")), len(memoized("a")))
+        raise KeyError(self.tag_count, self.row.count, len(cached("ab")), len(memoized("a")))
 
     @command
     def fill(self, count: int) -> None:
@@ -362,10 +367,10 @@ def test_what_a_library_writes_is_undone(how):
 
 def test_the_users_variables_and_caches_are_undone_but_a_librarys_objects_are_not():
     sheet, before = Sheet(), METRIC.values.get("calls", 0)
-    with pytest.raises(KeyError, match="2, 3, 1"):
+    with pytest.raises(KeyError, match="2, 2, 3, 1"):
         sheet.use_variables()
     assert (errors, SEEN, METRIC.values["calls"]) == (0, {"old": 1}, before + 1)
-    assert (sheet.row.count, cached("ab"), memoized("a")) == (1, ["a", "b", "end"], ["a"])
+    assert (sheet.tag_count, sheet.row.count, cached("ab"), memoized("a")) == (1, 1, ["a", "b", "end"], ["a"])
 
 
 class Retrying(Machine):
@@ -443,6 +448,8 @@ class Idioms(Machine):
                 adder(5)(self.items)
             case "partial":
                 defaultdict(functools.partial(heapq.heappop, self.items))["missing"]
+            case "callback":
+                json.loads("{}", object_hook=getattr(self.items, "append"))  # noqa: B009
             case "reduce":
                 functools.reduce(operator.iadd, [[1]], self.items)
             case "mixin":
@@ -468,7 +475,7 @@ class Idioms(Machine):
         raise ExceptionGroup("", [Refusal(names), ValueError(Rule("d"))]) from KeyError(names)
 
 
-@pytest.mark.parametrize("how", ["dispatch", "closure", "partial", "reduce", "mixin", "moved"])
+@pytest.mark.parametrize("how", ["dispatch", "closure", "partial", "callback", "reduce", "mixin", "moved"])
 def test_an_indirect_change_is_undone(how):
     log = Log.of_level(CURRENT, Idioms)
     log.ask(Idioms.warm_up)
