@@ -38,7 +38,7 @@ class Counted(Login):
     @command
     @counted
     def attempt(self) -> None:
-        raise ValueError("wrong password")  # keeps changes
+        raise ValueError("wrong password")  # is undone
 
 class Rotated(Login):
     @command
