@@ -21,6 +21,7 @@ from txraft.source_check.source import Project
 from txraft.source_check.values import UNKNOWN, Callee, Value, hints_of
 from txraft.util.decorators import layers_of
 from txraft.util.fields import is_record
+from txraft.util.written import written_code
 
 _CACHES = re.compile(r"cached_?(property|method)|lru_cache|reify|^cachetools\.", re.IGNORECASE)
 """Matches the full class names of caching decorators, including those of Django, Werkzeug and Pyramid."""
@@ -135,7 +136,8 @@ def slotted_cache(kind: Any, name: str) -> Any:
 @functools.lru_cache(16384)
 def is_field(kind: Any, name: str) -> bool:
     """Return whether each instance has its own attribute of this name, even if the class has a value for it too."""
-    if name in getattr(getattr(vars(member_of(kind, "__init__")[0])["__init__"], "__code__", None), "co_names", ()):
+    init = vars(member_of(kind, "__init__")[0])["__init__"]
+    if hasattr(init, "__code__") and name in written_code(init).co_names:
         return not (hasattr(kind, "wake_at") or is_record(kind)) or _is_annotated(kind, name)
     return (hasattr(kind, "wake_at") or is_record(kind) or issubclass(kind, tuple)) and _is_annotated(kind, name)
 

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from txraft.util.fields import Field, fields_of, is_attrs, names_of, post_init_name
+from txraft.util.written import written_code
 
 
 class Record:
@@ -210,7 +211,7 @@ _HASH = "_attrs_cached_hash"
 
 
 def _names_used(function: Any) -> Sequence[str]:
-    return function.__code__.co_names if inspect.isfunction(function) else ()
+    return written_code(function).co_names if inspect.isfunction(function) else ()
 
 
 def _cache_slots(kind: type) -> set[str]:

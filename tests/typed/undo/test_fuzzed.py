@@ -76,6 +76,7 @@ class Office(Machine):
 @pytest.mark.parametrize(("seed", "limit"), [(0, 0), (1, 3), (2, 128)])
 def test_parts_end_as_if_the_failed_commands_had_never_come(seed, limit, monkeypatch):
     monkeypatch.setattr(transactions, "SMALL_DICT", limit)
+    monkeypatch.setattr("txraft.parts.changes.SMALL_INDEX", limit)
     r, replica, other = (
         random.Random(seed),
         Log.of_level(CURRENT, Office).replica,

@@ -588,6 +588,26 @@ def test_code_without_source_is_rolled_back_from_a_copy(run, monkeypatch):
     assert hidden.items == []
 
 
+def test_a_method_without_source_that_python_calls_by_itself_is_rolled_back_from_a_copy():
+    space = {"__name__": __name__}
+    exec(compile("def __neg__(self): self.tags.append('new')", "lost.py", "exec"), space)
+
+    @dataclass
+    class Tagged(Row):
+        __neg__ = space["__neg__"]
+
+    class Holder(Machine):
+        row: Tagged = Tagged()
+
+        @command
+        def fail(self) -> None:
+            raise KeyError(-self.row)
+
+    with pytest.raises(KeyError):
+        (holder := Holder()).fail()
+    assert holder.row.tags == ["old"]
+
+
 def test_code_that_cannot_be_rewritten_is_rolled_back_from_a_copy_and_the_server_says_so(monkeypatch):
     class Future(Machine):
         groups: Any
