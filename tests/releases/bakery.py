@@ -36,6 +36,7 @@ from txraft import Machine, command, query
 
 
 class Bakery(Machine):
+    version = {version}
     orders: dict[str, int]
 
     @command
@@ -108,13 +109,13 @@ plugin = BakeryPlugin()
 """
 
 
-def install(directory, net=100, fee=0):
+def install(directory, net=100, fee=0, version=1):
     """Put the project into `directory / "site-packages"`, and return that. A bread costs `net`, 10 % tax and `fee`."""
     package = {
         "bakery/__init__.py": "",
         "bakery/prices.json": json.dumps({"bread": net}),
         "bakery/prices.py": _PRICES.format(fee=fee),
-        "bakery/typed.py": _TYPED,
+        "bakery/typed.py": _TYPED.format(version=version),
         "bakery/book.py": _BOOK,
         "bakery/compared.py": _COMPARED,
         "bakery/plain_plugin.py": _PLUGIN.format(name="plain", module="book", machine="Book"),

@@ -116,8 +116,8 @@ def old_cluster(old_txraft, tmp_path, stack):
     return start
 
 
-def with_price_5(release):
-    source = release.files["app/shop/machine.py"]
+def with_price_5(release, ending=""):
+    source = release.files["app/shop/machine.py"] + ending
     return release.changed({"app/shop/machine.py": source.replace("price = PRICE", "price = 5")})
 
 
@@ -131,7 +131,8 @@ def test_the_upgrade_is_no_deployment_and_the_new_archives_replay_the_log(old_cl
     for path in old_archives:
         # A server may already have replaced it.
         path.unlink(missing_ok=True)
-    cluster.crash(with_price_5(release))
+    # A typed class's first edit after the upgrade needs a higher version.
+    cluster.crash(with_price_5(release, "    version = 2\n" if release is TYPED else ""))
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 
 

@@ -227,7 +227,8 @@ def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment
     stack.callback(caller.stop)
     upgrade(servers, caller, servers.wait_until_well)
     servers.wait_until_well()
-    servers.deploy([(server, servers.start_new) for server in servers.all], caller, net=200, fee=15)
+    # A typed class's first edit after the upgrade needs a higher version.
+    servers.deploy([(server, servers.start_new) for server in servers.all], caller, net=200, fee=15, version=2)
     servers.assert_past_is_kept(caller, [110, 235])
 
 

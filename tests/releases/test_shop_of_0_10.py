@@ -17,8 +17,9 @@ pytestmark = [pytest.mark.process, pytest.mark.cold]
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 
 
-def release_with(price, has_database):
-    source = shop(f"price = {price}", after="self.revenue += price", members="revenue: int = 0", sql=has_database)
+def release_with(price, has_database, version=1):
+    members = f"revenue: int = 0\nversion = {version}"
+    source = shop(f"price = {price}", after="self.revenue += price", members=members, sql=has_database)
     return Release({"app/shop.py": source, "app/schema.sql": SCHEMA, "src/sitecustomize.py": SITECUSTOMIZE})
 
 
@@ -84,7 +85,8 @@ def book_before(host, index):
 @pytest.mark.full
 @pytest.mark.parametrize("has_database", [True, False], ids=["database", "attributes"])
 def test_no_order_is_lost_and_each_backup_is_exact(tmp_path, tmp_path_factory, stack, has_database):
-    cheap, dear = release_with(3, has_database), release_with(4, has_database)
+    # Without a Database, the first edit after the upgrade needs a higher version.
+    cheap, dear = release_with(3, has_database), release_with(4, has_database, 1 if has_database else 2)
     checkout = check_out("0.10", tmp_path_factory.mktemp("old"))
     cluster = Cluster(tmp_path, stack, attrs.evolve(cheap, environment={"PYTHONPATH": str(checkout)}), 3, SETTINGS)
     stack.callback(lambda: print(cluster.logs()))

@@ -126,7 +126,7 @@ def test_the_upgrade_keeps_half_done_commands_and_the_next_version_undoes_them(t
     shutil.rmtree(data_dir(last))
     last.start(FIRST)
     assert remains(cluster) == (4, 4)
-    wait_until(lambda: first.raftctl("health").stdout.startswith("Healthy"), "the empty server votes")
+    wait_until(lambda: "survives 1 more failure" in first.health(), "the empty server votes")
 
     cluster.rolling_restart(release(2, KEEP))
     fail(cluster)
