@@ -109,7 +109,7 @@ def test_status_members_and_the_dashboard_show_who_has_which_code(tmp_path, stac
     answer = json.loads(new.raftctl("members", "--json").stdout)
     members = {member["server_id"]: member for member in answer["members"]}
     active, changed = members[old.server_id]["fingerprint"], members[new.server_id]["fingerprint"]
-    assert answer["machine"] == {"name": "Bank", "version": "1", "fingerprint": active}
+    assert answer["machine"] == {"name": "Bank", "version": "1", "fingerprint": active, "is_atomic": True}
     facts = [
         (members[each.server_id]["machine_version"], members[each.server_id]["has_active_code"])
         for each in (old, other, new)
