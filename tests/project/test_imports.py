@@ -24,7 +24,7 @@ RULES = {
     "_proto": "",
     "util": "",
     "util.home_loop": "errors",
-    "util.records": "util.fields",
+    "util.records": "util.fields util.written",
     "call_signatures": "errors features.Machine",
     "features": "api client.embedded kv parts typed util.exports",
     "errors": "",
