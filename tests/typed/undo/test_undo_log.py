@@ -85,3 +85,17 @@ def test_a_dict_keeps_its_order_through_savepoints_copies_and_deletions(monkeypa
             else:
                 undo.item(keys, key)
                 keys[key] = None
+
+
+def test_a_savepoint_builds_no_key_order_for_a_dict_that_its_transaction_has_copied():
+    keys, undo = dict.fromkeys(range(200)), Undo()
+
+    def delete(key):
+        undo.deletion(keys, key)
+        del keys[key]
+
+    undo.run(lambda: (undo.content(keys), undo.run(delete, 0), delete(1)))
+    keys[200] = None
+    with pytest.raises(ZeroDivisionError):
+        undo.run(lambda: (delete(198), 1 / 0))
+    assert [*keys] == [*range(2, 201)]
