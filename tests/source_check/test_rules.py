@@ -448,7 +448,9 @@ FAILING = "def fail(self):\n    self.n += 1\n    raise ValueError"
 WITH_ROLLBACK = {
     "a late check": case(DEBIT + CHECK),
     "a counted failure": case(wrong(COUNT, HERE), r"after line \d+ has changed self.n, .* txraft.keep_changes\(\)"),
-    "a counted attempt": case(f"{COUNT}\n{wrong('return')}\n{HERE}", "changed self.n"),
+    # Only the switch from the old rule asks about this; see tests/typed/test_atomicity.py.
+    "a change that may succeed": case(f"{COUNT}\n{wrong('return')}\n{RAISE}"),
+    "two ways to fail": case(wrong(COUNT, f"if self.n > 3:\n    {HERE}\nelse:\n    {HERE}"), "changed self.n"),
     "a lock after some failures": case(wrong("if self.n > 3:\n    self.tags.add(name)", HERE), "changed self.tags"),
     "a deadline": case(wrong("self.cents[name] = self.now + timedelta(1)", HERE), "changed self.cents"),
     "an alert": case(wrong("self.mails.put(name)", HERE), "changed self.mails", members="mails: Jobs[str]"),

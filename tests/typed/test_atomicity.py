@@ -145,6 +145,7 @@ PROGRAMS = {
     "plain": ("", "self.count += 1"),
     "late check": ("", "self.count += 1\n        if word: raise ValueError"),
     "lockout": ("", LOCKOUT),
+    "counted attempt": ("", "self.count += 1\n        if word: return\n        raise ValueError"),
     "keeping": ("", LOCKOUT.replace("raise", "txraft.keep_changes(); raise")),
     "tables": (DATABASE, LOCKOUT),
     "tables and a list": (f"{DATABASE}; words: list[str]", "self.words.append(word)"),
@@ -153,18 +154,21 @@ RAISE, UPGRADE, CORRECT = "`version = 2`", "txraft 0.16 on all members first", "
 OLD = {"late check": CORRECT, "keeping": RAISE, "tables and a list": RAISE}
 MIXED = {"late check": CORRECT, "keeping": UPGRADE, "tables and a list": UPGRADE}
 NEW = {"lockout": CORRECT}
+SWITCH = NEW | {"counted attempt": CORRECT}
 SITUATIONS = {
     # The levels that the log has recorded, the class's version, what else is known, and what each refusal asks for.
     "a new cluster": ([], 1, "", NEW),
     "an edit under the new rule": ([CURRENT], 1, "edit", NEW),
+    "the active code under the new rule": ([CURRENT], 1, "", {}),
+    "a version under the new rule": ([CURRENT], 2, "", NEW),
     "the active code beside 0.15": ([Level.V0_15], 1, "", MIXED),
     "an edit beside 0.15": ([Level.V0_15], 1, "edit", MIXED),
-    "a version beside 0.15": ([Level.V0_15], 2, "edit", MIXED | {"lockout": UPGRADE}),
+    "a version beside 0.15": ([Level.V0_15], 2, "edit", MIXED | dict.fromkeys(SWITCH, UPGRADE)),
     "the active code after the upgrade": ([Level.V0_15, CURRENT], 1, "", OLD),
     "an edit after the upgrade": ([Level.V0_15, CURRENT], 1, "edit", dict.fromkeys({*PROGRAMS} - {"tables"}, RAISE)),
-    "a version after the upgrade": ([Level.V0_15, CURRENT], 2, "edit", NEW),
+    "a version after the upgrade": ([Level.V0_15, CURRENT], 2, "edit", SWITCH),
     "an edit on a backup": ([Level.V0_15], 1, "edit restore", OLD),
-    "a version on a backup": ([Level.V0_15], 2, "edit restore", NEW),
+    "a version on a backup": ([Level.V0_15], 2, "edit restore", SWITCH),
 }
 
 
@@ -205,6 +209,13 @@ def test_a_lockout_is_refused_if_the_same_version_adds_a_database(project):
     active = active_after(door(project, "lockout"), [Level.V0_15, CURRENT])
     with pytest.raises(UnfitClass, match="undoes the change"):
         require_fitting_rule(door(project, "tables", 2), active, False, True)
+
+
+@pytest.mark.gate
+def test_a_lockout_is_refused_before_the_switch_if_the_same_version_drops_the_database(project):
+    active = active_after(door(project, "tables"), [Level.V0_15, CURRENT])
+    with pytest.raises(UnfitClass, match="undoes the change"):
+        require_fitting_rule(door(project, "lockout", 2), active, False, True)
 
 
 @pytest.mark.gate

@@ -23,6 +23,7 @@ class Finding(NamedTuple):
     :ivar comment: the comment that accepts the finding.
     :ivar is_stub: whether the finding is about `snapshot` or `restore`.
     :ivar is_caught: for a `raise` after a change, whether the user's code catches the exception.
+    :ivar is_doubtful: for a change that an exception undoes, whether the command may also succeed with that change.
     """
 
     site: Site
@@ -32,6 +33,7 @@ class Finding(NamedTuple):
     comment: str = ALLOWED
     is_caught: bool = False
     is_stub: bool = False
+    is_doubtful: bool = False
 
 
 class Write(enum.Enum):

@@ -27,8 +27,7 @@ class Database(Machine):
         class Shop(Machine):
             db: Database = Database("CREATE TABLE orders (id INTEGER PRIMARY KEY, amount INTEGER)")
 
-    Each command of such a machine is a transaction: if it raises an exception, all its changes are rolled back. To make
-    that possible, the machine's other attributes must be immutable values, or txraft's parts. Clients can't send SQL.
+    One transaction covers a command's changes to the rows and to the machine's attributes. Clients can't send SQL.
 
     :param schema: CREATE statements for the tables, indexes, views and triggers. To change them in a cluster, run a
         script with `raftctl sql --write`, and then deploy the class that declares the result.

@@ -328,7 +328,7 @@ class Locks(Machine):
     @query
     def require(self, name: str, token: int) -> None:
         """
-        Check a fencing token. In a command of yours, call this before you change anything.
+        Check a fencing token, such as in a command of yours that only the lock's holder may run.
 
         :raises LockLost: the token doesn't hold the lock.
         """

@@ -45,14 +45,15 @@ def require_fitting_rule(machine: Any, active: ActiveVersion | None, is_restore:
     :param is_edit: whether the source isn't known to have ever been active.
     :raises UnfitClass: see the module's table.
     """
+    is_higher = active is None or version_of(machine) > active.schema.version
     if active is None or active.is_atomic:
-        _require_none(losses_in(machine))
+        # Code that has run under this rule isn't judged again, so that a stricter check can't stop a cluster.
+        _require_none(losses_in(machine) if is_higher or is_edit else ())
         return
-    is_higher = version_of(machine) > active.schema.version
     is_upgraded = is_restore or active.level >= Feature.ATOMIC_COMMANDS
     found = _findings(machine)
-    # With a `Database`, failed commands are rolled back already.
-    losses = found.losses if is_higher and not active.has_database else []
+    # Here even the doubtful findings count, because the code may have relied on the old rule.
+    losses = found.losses if is_higher and not (active.has_database and has_store(machine)) else []
     if is_higher and is_upgraded:
         _require_none(losses)
         return
@@ -73,7 +74,7 @@ def require_fitting_rule(machine: Any, active: ActiveVersion | None, is_restore:
 
 def losses_in(machine: Any) -> list[Finding]:
     """Return the findings that hold under the new rule. With a `Database`, no author has expected a change to stay."""
-    return [] if has_store(machine) else _findings(machine).losses
+    return [] if has_store(machine) else [each for each in _findings(machine).losses if not each.is_doubtful]
 
 
 def _findings(machine: Any) -> ClassFindings:
