@@ -58,12 +58,14 @@ class House(Machine):
 
     @command
     def sweep(self, room: str) -> None:
-        pass
+        if room != "hall":
+            raise KeyError(SECRET)
 
     @on_leader(sweep)
     def dirty(self):
         if self.kitchen.fault == "leader":
             raise ValueError(SECRET)
+        return (str(self.elapsed),) if self.kitchen.fault == "dirty" else None
 
 
 def started():
@@ -134,7 +136,20 @@ def test_a_wake_that_meets_the_same_item_again_runs_once_a_second_and_is_logged_
             cluster.run(0.05)
         assert log.last_index - before <= 2 * 20 + 5
     assert sum("log_failure" in event for event in events) == len(cluster.ids)
-    assert timer_faults.SKIP_ADVICE in problems(cluster)[0]
+    assert timer_faults.SKIP_ADVICE.format("wake") in problems(cluster)[0]
+
+
+def test_a_command_of_the_leader_that_keeps_failing_runs_once_a_second_and_is_named():
+    cluster = started()
+    log = cluster.node(cluster.leader_id).raft.log
+    call(cluster, "dirty", None, then_s=2)
+    before = log.last_index
+    cluster.run(10)
+    assert 8 <= log.last_index - before <= 30
+    [sentence] = problems(cluster)
+    assert "House.dirty keeps asking for a command that raises KeyError" in sentence and SECRET not in sentence
+    call(cluster, "", None, then_s=8)
+    assert problems(cluster) == []
 
 
 @pytest.mark.parametrize("fault", ["keeps", "catches"])
@@ -142,7 +157,7 @@ def test_either_advice_lets_wake_skip_the_item(fault):
     cluster = started()
     call(cluster, fault, 0.1, then_s=2)
     assert [each.machine.machine.kitchen.due for each in cluster.servers.values()] == [None] * 3
-    assert [timer_faults.SKIP_ADVICE in each for each in problems(cluster)] == [False] * (fault == "keeps")
+    assert ["To skip" in each for each in problems(cluster)] == [False] * (fault == "keeps")
 
 
 def test_a_plain_object_raises_the_exception_of_wake_and_undoes_its_changes():

@@ -30,8 +30,8 @@ A timer counts as stuck if it is still due after this many consecutive calls of 
 A single call proves nothing, because the part's owner may have set the timer again.
 """
 
-SKIP_ADVICE = "To skip a failing item, catch its exception in wake, or call keep_changes() after removing it"
-"""The rollback of a failed `wake` restores the item that caused the failure, so each retry fails in the same way."""
+SKIP_ADVICE = "To skip a failing item, catch its exception in {}, or call keep_changes() after removing it"
+"""The rollback of a `wake` or a leader's command restores the item that made it fail, so each retry fails too."""
 
 NO_RESULT = object()
 
@@ -108,7 +108,7 @@ class TimerFaults:
             return "wake_at", f"{fault.what}, so its timer doesn't fire"
         left_due, fault = self._left_due.get(timer.wake, 0), self.faults.get(timer.wake)
         if fault and left_due:
-            return "wake", f"{fault.what}, so its timer is still due. {SKIP_ADVICE}"
+            return "wake", f"{fault.what}, so its timer is still due. {SKIP_ADVICE.format('wake')}"
         if fault and elapsed_ms - fault.elapsed_ms < REMEMBERED_MS:
             return "wake", f"{fault.what}, so it hasn't finished what was due"
         if left_due >= STUCK_WAKES:

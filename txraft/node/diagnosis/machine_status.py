@@ -73,7 +73,7 @@ class MachineStatus:
         or if the plugin doesn't provide `IVersionedMachine`.
     :ivar fingerprint: the fingerprint of the active code; empty if there is none.
     :ivar is_atomic: whether each command of a typed class is a transaction. False: the cluster still has the rule of
-        txraft 0.15. None for a plugin, and while there is no active version.
+        txraft 0.15. None for a plugin, for `coordinator`, and while there is no active version.
     """
 
     name: str = ""
