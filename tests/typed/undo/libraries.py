@@ -62,6 +62,11 @@ def retrying(function):
             return function(*arguments)
     return wrapper
 
+def generated(function):
+    space = {**function.__globals__, "function": function}
+    exec("def wrapper(self): return function(self)", space)
+    return functools.wraps(function)(space["wrapper"])
+
 def memoized(function):
     known = {}
     @functools.wraps(function)

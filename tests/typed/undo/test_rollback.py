@@ -332,6 +332,7 @@ class Sheet(Machine):
         library.fill_each(self.rows[each].tags for each in [4])
         raise KeyError
 
+    @library.generated
     @library.retrying
     def _decorated(self) -> None:
         self.heap.append(10**9)
