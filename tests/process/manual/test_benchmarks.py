@@ -213,3 +213,9 @@ def test_the_database_events_copy_a_snapshot_raise_an_alarm_and_leave_no_files(t
     assert figures["snapshots received"] == "1"
     assert {"restart of all servers", "until the alarm"} <= set(figures)
     assert not [*tmp_path.iterdir()]
+
+
+def test_the_benchmark_of_transactions_gives_a_ratio():
+    command = [sys.executable, "-m", "benchmarks.hot_path.transactions", "deposit", "order", "--turns=2", "--against=."]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert re.findall(r"(?m)^(\w+) +[\d.]+ times", output) == ["deposit", "order"]
