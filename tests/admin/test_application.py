@@ -165,6 +165,7 @@ def test_mistakes_are_named_and_change_nothing(site):
 
 def test_the_caller_is_told_that_a_failed_command_keeps_its_changes_under_the_old_rule(monkeypatch):
     monkeypatch.setattr(TypedStateMachine, "txraft_levels", (Level.V0_15,))
+    monkeypatch.setattr("txraft.node.upgrades.CURRENT", Level.V0_15)
     assert "before the exception are kept" in Site(monkeypatch).raftctl("call mails.renew 1 1 -1")[2]
 
 

@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import functools
-import gc
 import heapq
 import json
 import operator
@@ -551,7 +550,6 @@ def test_a_dict_that_has_left_the_state_is_freed():
     log.call(Sheet.fill, 300), log.call(Sheet.delete, 0)
     row = weakref.ref(log.replica.machine.rows[1])
     log.call(Sheet.fill, 0)
-    gc.collect()
     assert row() is None
 
 
