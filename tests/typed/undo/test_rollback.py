@@ -484,6 +484,21 @@ def test_an_indirect_change_is_undone(how):
     assert log.replica.state() == {"items": [0], "rows": {1: Row()}}
 
 
+def test_a_key_that_is_read_through_a_view_of_a_defaultdict_is_undone():
+    class Viewing(Machine):
+        groups: Any
+
+        @command
+        def fail(self) -> None:
+            raise KeyError(types.MappingProxyType(self.groups)["new"])
+
+    machine = Viewing()
+    machine.groups = defaultdict(list)
+    with pytest.raises(KeyError, match=r"\[\]"):
+        machine.fail()
+    assert machine.groups == {}
+
+
 def test_a_cache_keeps_no_value_that_the_rollback_has_taken_apart():
     with pytest.raises(KeyError):
         Idioms().fill_caches()
