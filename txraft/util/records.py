@@ -15,8 +15,10 @@ from typing import Any
 
 import msgspec
 
-from txraft.util.fields import Field, fields_of, is_attrs, names_of, post_init_name
+from txraft.util.fields import Field, fields_of, is_attrs, is_model, is_record, names_of, post_init_name
 from txraft.util.written import written_code
+
+MODEL_SLOTS = "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__"
 
 
 class Record:
@@ -33,6 +35,7 @@ class Record:
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
+        self.is_model = is_model(kind)
         self.fields = names_of(kind)
         self._defaults = {each.name: each for each in fields_of(kind) if each.has_default}
         self.derived = [each.name for each in fields_of(kind) if each.is_derived]
@@ -42,16 +45,19 @@ class Record:
         self.slots = {
             name: value
             for name, value in members.items()
-            if isinstance(value, MemberDescriptorType) and not name.startswith("__") and name not in caches
+            if isinstance(value, MemberDescriptorType) and name not in caches
+            if name in MODEL_SLOTS or not name.startswith("__")
         }
         self.cached = {name for name, value in members.items() if isinstance(value, functools.cached_property)}
         self.cached |= {*caches, "__orig_class__"}  # `Box[int](...)` sets `__orig_class__`.
         self.has_dict = kind.__dictoffset__ != 0
         self._post_init = post_init_name(kind)
-        self.has_post_init = self._post_init in members
+        self.has_post_init = self._post_init in members and not self.is_model
         self._descriptors = {name for name, value in members.items() if inspect.isdatadescriptor(value)}
         self.caches_hash = any(_HASH in _names_used(vars(base).get("__hash__")) for base in kind.__mro__)
-        if is_attrs(kind):
+        if self.is_model or not is_record(kind):
+            self.is_frozen, has_eq = self.is_model and bool(kind.model_config.get("frozen")), True
+        elif is_attrs(kind):
             # All frozen attrs classes share one `__setattr__`, and `Field` is such a class.
             self.is_frozen, has_eq = kind.__setattr__ is Field.__setattr__, kind.__eq__ is not object.__eq__
         else:
@@ -78,7 +84,7 @@ class Record:
         """
         if issubclass(self.kind, msgspec.Struct):
             return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
-        if self.has_dict:
+        if self.has_dict and is_record(self.kind) and not self.is_model:
             # To save memory, Python shares attribute names among a class's instances, but only the names that the first
             # instance had. So populate a throwaway instance first.
             first = [object.__new__(self.kind)]
@@ -159,6 +165,18 @@ class Record:
         """Set the field `name` of each object to its default. Do nothing if the field has no default."""
         if name in self._defaults:
             self.set(records, name, [*map(self._defaults[name].default_for, records)])
+        if self.is_model:
+            # `model_dump` follows the order of `__dict__`, so a new field must not come last.
+            for model in records:
+                vars(model).update({key: vars(model).pop(key) for key in self.fields if key in vars(model)})
+
+    def add_private(self, models: Sequence[Any]) -> None:
+        """Give restored pydantic models the defaults of any private attributes that are new."""
+        for name, about in self.kind.__private_attributes__.items():
+            if about.default_factory or type(about.default).__name__ != "PydanticUndefinedType":
+                for model in (each for each in models if name not in (each.__pydantic_private__ or ())):
+                    value = about.default_factory() if about.default_factory else copy.deepcopy(about.default)
+                    self.set([model], MODEL_SLOTS[2], [{**(model.__pydantic_private__ or {}), name: value}])
 
     def derive(self, records: Sequence[object], kept: Sequence[str], may_fail: bool = False) -> None:
         """

@@ -22,9 +22,10 @@ from txraft.dev.carry_over.classless import Stored, StoredMember, StoredRecord, 
 from txraft.typed.model.machine import empty_of
 from txraft.typed.snapshots.conversion import choices_in, item_types, member_of
 from txraft.typed.snapshots.image import shown
+from txraft.typed.values.class_names import Classes
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, Incomplete, family_of, field_types
+from txraft.typed.values.records import ENUM, RECORD, ROW, Incomplete, family_of, field_types
 from txraft.typed.values.types import Description, describe, reads
 from txraft.util.fields import fields_of
 from txraft.util.records import record_of

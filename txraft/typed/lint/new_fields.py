@@ -21,8 +21,9 @@ from txraft.typed.calls.methods import is_command, signature_of
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
+from txraft.typed.values.class_names import Classes
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
-from txraft.typed.values.records import RECORD, Classes, family_of
+from txraft.typed.values.records import RECORD, family_of
 from txraft.typed.versions.advice import Misfit, Need
 from txraft.typed.versions.migration import Migration, lineage_of
 from txraft.typed.versions.schemas import Schema, stored_types

@@ -1,0 +1,62 @@
+"""
+The immutable types that are sent and stored as their text: those of `ipaddress`, and pydantic's URLs and secrets.
+
+It never imports pydantic. An object is rebuilt without pydantic's validation, so an update can't make it unreadable.
+"""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+ADDRESSES = tuple(getattr(ipaddress, f"IPv{n}{it}") for n in (4, 6) for it in ("Address", "Network", "Interface"))
+
+
+class Text(NamedTuple):
+    """
+    How the objects of one class are converted.
+
+    :ivar name: the class's name in schemas and snapshots, such as "IPv4Address" or "pydantic.SecretStr".
+    :ivar plain: `str` or `bytes`, the type of the results of `to_plain`.
+    :ivar is_secret: whether the text must never appear in a log or a message.
+    """
+
+    name: str
+    plain: type
+    to_plain: Callable[[Any], Any]
+    from_plain: Callable[[Any], Any]
+    is_secret: bool = False
+
+
+@functools.lru_cache(4096)
+def text_of(kind: Any) -> Text | None:
+    """Return how the objects of a class are converted, or None if they aren't sent and stored as text."""
+    if kind in ADDRESSES:
+        return Text(kind.__name__, str, str, kind)
+    if not isinstance(kind, type) or kind.__module__ not in _MODULES:
+        return None
+    name = f"pydantic.{kind.__name__}"
+    if kind.__name__ in ("SecretStr", "SecretBytes"):
+        return Text(name, str if kind.__name__ == "SecretStr" else bytes, kind.get_secret_value, kind, True)  # type: ignore[attr-defined]
+    if any(base.__name__ in ("_BaseUrl", "_BaseMultiHostUrl") for base in kind.__mro__[1:]):
+        return Text(name, str, str, functools.partial(_url, kind))
+    return None
+
+
+_MODULES = "pydantic.networks", "pydantic.types"
+
+
+def text_named(name: str) -> Text | None:
+    """Return the `Text` with this name. None if there is none, or if the user's code hasn't imported its class."""
+    spaces = map(sys.modules.get, _MODULES if name.startswith("pydantic.") else ["ipaddress"])
+    found = (text_of(vars(each).get(name.removeprefix("pydantic."))) for each in spaces if each)
+    return next((each for each in found if each and each.name == name), None)
+
+
+def _url(kind: Any, text: str) -> object:
+    core, url = sys.modules["pydantic_core"], object.__new__(kind)
+    url._url = (core.MultiHostUrl if hasattr(kind, "hosts") else core.Url)(text)
+    return url
