@@ -5,6 +5,7 @@ import types
 
 SOURCE = """
 import functools
+import sortedcontainers
 
 def fill(items):
     items.append("filled")
@@ -26,6 +27,14 @@ class Filler:
 def fill_each(source):
     for items in source() if callable(source) else source:
         fill(items)
+
+def call(function, *arguments):
+    return function(*arguments)
+
+INDEX = sortedcontainers.SortedList()
+
+def index(item):
+    INDEX.add(item)
 
 def ignore(anything):
     pass

@@ -113,7 +113,9 @@ def churn(keys, steps):
         elif how == 3 and key < 4 and (undo := transactions.ACTIVE.undo):
             # As a hook does that fails.
             with contextlib.suppress(ZeroDivisionError):
-                undo.run(lambda key=key: (churn(keys, [(2, key), (4, key + 1), (1, 0)]), 1 / 0))
+                undo.run(lambda key=key: (churn(keys, [(2, key), (4, key + 1), (8, key + 9), (1, 0)]), 1 / 0))
+        elif how > 6 and type(keys) is OrderedDict and key in keys:
+            keys.move_to_end(key, how == 7)
         elif how > 3:
             keys[key] = how
 
@@ -122,7 +124,7 @@ def churn(keys, steps):
 @pytest.mark.parametrize("kind", [dict, OrderedDict])
 def test_a_dict_keeps_its_order_through_many_deletions(kind, monkeypatch):
     monkeypatch.setattr(transactions, "SMALL_DICT", 5)
-    r, replica, expected = random.Random(0), Log.of_level(CURRENT, Churn).replica, {}
+    r, replica, expected = random.Random(0), Log.of_level(CURRENT, Churn).replica, kind()
     replica.machine.keys, with_order = kind(), 0
     for index in range(2, 10_000):
         steps, fails = [(r.randrange(9), r.randrange(40)) for _ in range(r.randrange(6))], r.random() < 0.4

@@ -28,29 +28,9 @@ from tests.typed.undo.libraries import library
 from txraft import Machine, command, keep_changes, query
 from txraft.core.levels import CURRENT, Feature
 from txraft.parts import Database, Jobs, on_failed
-from txraft.testing import InMemory, pass_time
+from txraft.testing import pass_time
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.undo import saving
-
-
-@pytest.fixture(params=["replica", "in memory", "plain", "unbound"])
-def run(request):
-    """Return a function that takes a class, and returns a machine and a function that calls one of its commands."""
-
-    def start(kind):
-        if request.param == "replica":
-            log = Log.of_level(CURRENT, kind)
-            return log.replica.machine, lambda name, *args: log.call(getattr(kind, name), *args)
-        if request.param == "in memory":
-            memory = InMemory(kind)
-            request.addfinalizer((client := memory.connect()).close)
-            return memory.machine, lambda name, *args: getattr(client, name)(*args)
-        machine = kind()
-        if request.param == "plain":
-            return machine, lambda name, *args: getattr(machine, name)(*args)
-        return machine, lambda name, *args: getattr(kind, name)(machine, *args)
-
-    return start
 
 
 class Wallet(Machine):

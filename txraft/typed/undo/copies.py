@@ -33,7 +33,13 @@ def copy_step(container: Any) -> tuple[Callable[..., None], Any, Any, Any]:
     if isinstance(container, dict):
         if isinstance(container, OrderedDict):
             return _refill_ordered, container, None, dict(OrderedDict.items(container))
-        return _refill_dict, container, None, dict.copy(container)
+        # For a subclass, `dict.copy` would call its `keys`.
+        return (
+            _refill_dict,
+            container,
+            None,
+            container.copy() if type(container) is dict else dict(dict.items(container)),
+        )
     if isinstance(container, bytearray):
         # `clear` would fail while a memoryview exists.
         return bytearray.__setitem__, container, slice(None), bytes(container)
@@ -63,3 +69,30 @@ def _refill(target: Any, kind: Any, old: list[Any]) -> None:
     if not _are_same(kind.__iter__(target), kind.__len__(target), old):
         kind.clear(target)
         (set.update if kind is set else kind.extend)(target, old)
+
+
+class _Probe:
+    """Finds the object in a set or a dict that equals `item`. It may differ, as 1 does from 1.0."""
+
+    def __init__(self, item: object) -> None:
+        self.item, self.found = item, ABSENT
+
+    def __hash__(self) -> int:
+        return hash(self.item)
+
+    def __eq__(self, other: object) -> bool:
+        if other is self.item or other == self.item:
+            self.found = other
+        return self.found is not ABSENT
+
+
+def stored_key(container: Any, key: object) -> object:
+    """
+    Return the object in a set, or among the keys of a dict, that equals `key`.
+
+    :raises LookupError: it can't be found. The caller must then copy the container.
+    """
+    if (probe := _Probe(key)) not in container or probe.found is ABSENT:
+        # The stored object's `__eq__` hasn't asked the probe.
+        raise LookupError(key)
+    return probe.found

@@ -19,8 +19,9 @@ from txraft.typed.model.machine import ENTRY_ATTRIBUTES, WRAPPER, Machine, root_
 from txraft.typed.model.parts import parts_in
 from txraft.typed.model.scope import RUNNING
 from txraft.typed.model.transactions import ACTIVE, Undo
-from txraft.typed.undo.adoption import MAX_CLASSES, add_homes, is_own, module_of
+from txraft.typed.undo.adoption import MAX_CLASSES, add_homes, is_own, module_of, only_reads
 from txraft.typed.undo.callees import callee
+from txraft.typed.undo.queries import Reading, may_store_defaultdict
 from txraft.typed.undo.rewriting import Role
 from txraft.typed.undo.saving import watch
 from txraft.typed.undo.twins import ROLES, rewrite
@@ -30,6 +31,7 @@ from txraft.util.decorators import functions_of
 
 def prepare(machine: Machine) -> None:
     """Make the commands and timers of a machine and its parts begin a transaction if they are called directly."""
+    is_guarded = may_store_defaultdict(type(machine))
     for part in parts_in(machine).values():
         # The first object may be made while a test has replaced a command with a mock.
         kind: Any = type(part)
@@ -37,6 +39,9 @@ def prepare(machine: Machine) -> None:
         for name, wrapper in _wrappers(kind, *ids).items():
             # A machine with a `Database` has wrappers of its own.
             vars(part).setdefault(name, MethodType(wrapper, part))
+        for name in dir(kind) if is_guarded and is_own(module_of(kind)) else ():
+            if only_reads(name, method := getattr(kind, name, None)):
+                vars(part).setdefault(name, MethodType(_wrapper(name, method, _read), part))
 
 
 @functools.lru_cache(MAX_CLASSES)
@@ -52,14 +57,14 @@ def _wrappers(kind: Any, *_: int) -> dict[str, Callable[..., Any]]:
             continue  # A built-in part validates before it changes anything.
         own = [it for it in functions_of(member) if is_own(module_of(it)) and not it.__code__.co_flags & _SUSPENDS]
         if not (own and rewrite(own[0], Role.COMMAND) and own[0] is member):
-            found[name] = _wrapper(name, method)
+            found[name] = _wrapper(name, method, run)
     return found
 
 
 _SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
-def _wrapper(name: str, method: Any) -> Callable[..., Any]:
+def _wrapper(name: str, method: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def wrapper(self: Machine, /, *arguments: Any, **keywords: Any) -> Any:
         bound = inspect.getattr_static(type(self), name)
@@ -98,3 +103,9 @@ def run(machine: Machine, function: Callable[..., Any], /, *arguments: Any, **ke
     undo = Undo(parts_in(root).values(), ENTRY_ATTRIBUTES)
     watch(undo, type(root))
     return undo.run(function, *arguments, **keywords)
+
+
+def _read(machine: Machine, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    __tracebackhide__ = True
+    root = root_of(machine)
+    return Reading(type(root), parts_in(root).values()).read(function, *arguments, **keywords)
