@@ -2,27 +2,22 @@
 
 import dataclasses
 import datetime as dt
-import io
 import json
-import shlex
 from collections import defaultdict
 from typing import NamedTuple
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, succeed
 
-from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin, started
 from tests.support.nodes import stop_serving
 from tests.support.raftctl import Terminal
 from tests.support.stored import Shop
+from tests.support.typed_site import Site
 from txraft import Machine, command, query
-from txraft.admin.cli import connection, raftctl
-from txraft.admin.cli.screen import Screen
 from txraft.core.levels import Level
 from txraft.errors import ChildFailed
 from txraft.parts import Jobs
-from txraft.testing.world.cluster import Cluster
 from txraft.typed.admin import application
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -78,41 +73,9 @@ class Hotel(Machine):
         return [*self.guests.values()]
 
 
-class Site:
-    """Three servers. raftctl asks a follower first."""
-
-    stream = io.StringIO
-
-    def __init__(self, monkeypatch, machine=Hotel):
-        self.cluster = Cluster(seed=1, machine=lambda: TypedStateMachine(machine))
-        self.cluster.start()
-        for server in self.cluster.servers.values():
-            # Instead of the simulator's wrapper, which still gets all entries.
-            server.node.machine = server.machine
-        self.servers = SimulatedServers(self.cluster)
-        self.leader = self.cluster.elect()
-        self.cluster.run(1)
-        self.node, self.other = (node for node in self.cluster.running() if node is not self.leader)
-        self.addresses = [f"{self.node.settings.server_id}:29998"]
-        self.admin = Admin(self.cluster, self.node)
-        monkeypatch.setattr(connection, "run", self._run)
-
-    def _run(self, options, work):
-        screen, target = Screen(self.out, self.err, options.json), connection.Target(tuple(self.addresses))
-        return connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10)
-
-    def begin(self, line):
-        self.out, self.err = self.stream(), io.StringIO()
-        return raftctl.main(shlex.split(line)), self.out, self.err
-
-    def raftctl(self, line):
-        running, out, err = self.begin(line)
-        return self.servers.result(running, 60), out.getvalue().strip(), err.getvalue().strip()
-
-
 @pytest.fixture
 def site(monkeypatch):
-    return Site(monkeypatch)
+    return Site(monkeypatch, Hotel)
 
 
 @pytest.mark.gate
@@ -166,7 +129,7 @@ def test_mistakes_are_named_and_change_nothing(site):
 def test_the_caller_is_told_that_a_failed_command_keeps_its_changes_under_the_old_rule(monkeypatch):
     monkeypatch.setattr(TypedStateMachine, "txraft_levels", (Level.V0_15,))
     monkeypatch.setattr("txraft.node.upgrades.CURRENT", Level.V0_15)
-    assert "before the exception are kept" in Site(monkeypatch).raftctl("call mails.renew 1 1 -1")[2]
+    assert "before the exception are kept" in Site(monkeypatch, Hotel).raftctl("call mails.renew 1 1 -1")[2]
 
 
 def test_methods_are_listed_with_signatures_and_docstrings(site):

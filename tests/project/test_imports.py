@@ -65,7 +65,7 @@ RULES = {
     "typed.startup": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed user_code",
     "typed": "core.levels errors formats.sentences interfaces machine_extras source_check user_code util.decorators "
     "util.development util.duplicates util.durations util.fields util.real_time util.records util.replay util.signals "
-    "util.patches util.tracebacks util.written",
+    "util.masking util.patches util.tracebacks util.written",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",
@@ -94,7 +94,7 @@ RULES = {
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ config config_values core deploy errors features formats.sentences frontend interfaces "
     "machine_extras monitoring net node seams sessions storage util",
-    "admin.operations.entries": "core features machine_extras sessions",
+    "admin.operations.entries": "core features machine_extras sessions util.masking",
     "admin.operations.watching": "frontend util.presence",
     "server": "admin call_signatures config config_values core.quorum deploy errors features frontend interfaces "
     "machine_extras net node reason_codes storage user_code.ownership util",

@@ -15,6 +15,7 @@ from txraft.sessions import comparisons
 from txraft.sessions.active_code import Activate
 from txraft.sessions.table import Opening, decode_entry
 from txraft.sessions.users import LETTER, UserChange
+from txraft.util.masking import masked
 
 Spell = Callable[[bytes], list[str]]
 """A function that formats a state machine's command, returning one string for each call in it."""
@@ -38,11 +39,11 @@ def packed_calls(kind: EntryKind, data: bytes) -> list[str]:
 
 
 def without_secrets(kind: EntryKind, data: bytes) -> bytes:
-    """Return an entry's data, with the word `hidden` for a user's password hash or the secret of `Machine.random`."""
+    """Return an entry's data without a user's password hash, the secret of `Machine.random`, or any `SecretStr`."""
     if kind is EntryKind.COMMAND and (upgrade := _UPGRADE_WITH_SECRET.fullmatch(data)):
         return upgrade[1] + b"\x06hidden"
     if kind is not EntryKind.SESSION or not data.startswith(LETTER):
-        return data
+        return masked(data)
     try:
         change, _ = UserChange.read(data)
     except ValueError:

@@ -33,6 +33,7 @@ from txraft.typed.model.numbering import marked
 from txraft.typed.model.parts import LEADER
 from txraft.typed.values.encoding import Codec, is_deep
 from txraft.util.duplicates import DuplicateName
+from txraft.util.masking import MASK, SECRET, masked
 
 MAX_SHOWN_BYTES = 16 << 10
 """If a call is longer than this, only its method's name and its size are shown."""
@@ -232,7 +233,7 @@ def show_pack(command: bytes, limit: int = 200) -> list[str]:
 
 
 def _show_packed(call: bytes, limit: int) -> str:
-    return _show_one(call, limit) or repr(call[:limit])
+    return _show_one(call, limit) or repr(masked(call)[:limit])
 
 
 def _show_one(call: bytes, limit: int) -> str | None:
@@ -252,14 +253,30 @@ def _show_one(call: bytes, limit: int) -> str | None:
 
 
 def read_call(call: bytes) -> tuple[str, list[Any]] | None:
-    """Decode a call without its class. Return the method's name and plain arguments, or None if it isn't a call."""
+    """
+    Decode a call for display, without its class. Return None if it isn't a call.
+
+    Otherwise, return the method's name and its plain arguments, with `MASK` for each secret.
+    """
     try:
         call = unwrap(call) or call
-        tag, *arguments = _call.decode_exactly(b"" if is_deep(call) else call)
+        tag, *arguments = _decode_masked(_call, b"" if is_deep(call) else call)
     except (ValueError, TypeError, RecursionError):
         return None
     found = _TAG.fullmatch(tag) if isinstance(tag, str) else None
     return (found[1].replace(LEADER, ""), arguments) if found and int(found[2]) == len(arguments) else None
+
+
+def _decode_masked(codec: Codec, data: bytes) -> Any:
+    value = codec.decode_exactly(data)
+    return _with_masks(value) if SECRET.encode() in data else value
+
+
+def _with_masks(value: Any) -> Any:
+    """Replace each encoded secret in plain data with `MASK`."""
+    if type(value) is dict:
+        return MASK if SECRET in value else {key: _with_masks(item) for key, item in value.items()}
+    return [*map(_with_masks, value)] if type(value) is list else value
 
 
 def show_time(time_ms: int) -> str:
@@ -274,7 +291,7 @@ def show_outcome(outcome: bytes) -> str | None:
     """Format a call's encoded result as JSON, or its exception as text. Return None if the bytes are neither."""
     try:
         if unmarked(outcome)[:1] == b"=":
-            return readable(dumps(_any.decode_exactly(outcome[1:])))
+            return readable(dumps(_decode_masked(_any, outcome[1:])))
         return printable(error_in(outcome)) if outcome[:1] == b"!" else None
     except (ValueError, TypeError, RecursionError):
         return None

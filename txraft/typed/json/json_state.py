@@ -10,13 +10,26 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
 from txraft.typed.json.description import quoted, suggestion
-from txraft.typed.json.json_values import children_of, dumps, is_scalar, name_of, names_of, printable, readable
+from txraft.typed.json.json_values import (
+    children_of,
+    dumps,
+    is_container,
+    is_mapping,
+    is_scalar,
+    length_of,
+    name_of,
+    names_of,
+    printable,
+    readable,
+)
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.values.objects import is_sorted
+from txraft.typed.values.texts import ADDRESSES
 
 Spend = Callable[[int], None]
 
@@ -88,14 +101,15 @@ def _child(value: Any, step: str, place: str, spend: Spend) -> Any:
     if is_scalar(value):
         raise NoSuchPath(f"{place} is a single {_type_of(value)}, so it has no {quoted(step)}")
     number = int(step) if re.fullmatch(r"0|-?[1-9][0-9]{0,99}", step) else None
-    if isinstance(value, Mapping) and len(value) > _LARGE_DICT:
-        for key in (step, number):
+    if _is_large_dict(value):
+        for key in (step, number, *_addresses_written_as(step)):
+            # Test first, because indexing would add a missing key to a `defaultdict`.
             if key is not None and key in value:
                 return value[key]
-    if not isinstance(value, list | tuple) and isinstance(value, Sized):
-        spend(len(value))
+    if not _is_indexed(value):
+        spend(length_of(value))
     names, items = children_of(value)
-    if fields := getattr(value, "_fields", None) if number is None else None:
+    if number is None and (fields := _fields_of_row(value)):
         names = fields
     if names is None:
         if number is not None and -len(items) <= number < len(items):
@@ -108,6 +122,27 @@ def _child(value: Any, step: str, place: str, spend: Spend) -> Any:
     raise NoSuchPath(f"{place} has no {quoted(step)}{advice}")
 
 
+def _is_large_dict(value: object) -> bool:
+    return is_mapping(value) and length_of(value) > _LARGE_DICT
+
+
+def _is_indexed(value: object) -> bool:
+    """Return whether a value is a sequence whose items can be reached by index, without copying it."""
+    return isinstance(value, list | tuple) or (is_sorted(type(value)) and not is_mapping(value))
+
+
+def _fields_of_row(value: object) -> Sequence[str]:
+    """Return the field names of a named tuple. Empty for any other value."""
+    return getattr(value, "_fields", ()) if isinstance(value, tuple) else ()
+
+
+def _addresses_written_as(text: str) -> Iterator[object]:
+    for kind in ADDRESSES:
+        with contextlib.suppress(ValueError):
+            if str(address := kind(text)) == text:
+                yield address
+
+
 def page_of(value: Any, offset: int, count: int, spend: Spend) -> dict[str, Any]:
     """
     Return one page for browsing a value, as a dict with its `type`, `size`, `preview` and `items`.
@@ -115,20 +150,24 @@ def page_of(value: Any, offset: int, count: int, spend: Spend) -> dict[str, Any]
     `items` lists up to `count` children, starting at `offset`. Each child has a `key`, `type`, `size` and `preview`.
     """
     found: Any = ()
-    if isinstance(value, Mapping) and len(value) > _LARGE_DICT:
-        spend(min(offset, len(value)) // _SKIPS)
-        some = dict(islice(value.items(), offset, offset + count))
-        found = zip(names_of(some), some.values(), strict=True)
+    if _is_large_dict(value):
+        if is_sorted(type(value)):
+            pairs = value.items()[offset : offset + count]
+        else:
+            spend(min(offset, len(value)) // _SKIPS)
+            pairs = [*islice(value.items(), offset, offset + count)]
+        found = zip(names_of(key for key, _ in pairs), (item for _, item in pairs), strict=True)
     elif not is_scalar(value):
         spend(len(value) if isinstance(value, set | frozenset) else len(value) // _SKIPS if type(value) is deque else 0)
         names, items = children_of(value)
-        keys = getattr(value, "_fields", range(len(items))) if names is None else names
+        keys = (_fields_of_row(value) or range(len(items))) if names is None else names
         found = zip(keys[offset : offset + count], items[offset : offset + count], strict=True)
     return _row(value, spend) | {"items": [{"key": str(key), **_row(item, spend)} for key, item in found]}
 
 
 def _row(value: Any, spend: Spend) -> dict[str, Any]:
-    size = None if is_scalar(value) else len(value if isinstance(value, Sized) else children_of(value)[1])
+    kind: Any = type(value)
+    size = None if is_scalar(value) else len(value if is_container(kind) else children_of(value)[1])
     return {"type": _type_of(value), "size": size, "preview": preview(value, PREVIEW, spend)}
 
 
@@ -154,7 +193,7 @@ def _beginning(value: Any, limit: int, spend: Spend) -> Iterator[str]:
         return
     names: Any = None
     items: Any
-    if isinstance(value, Mapping):
+    if is_mapping(value):
         names, items = map(name_of, value), value.values()
     elif isinstance(value, set | frozenset | deque) and len(value) > limit:
         items = value  # Don't sort: it would be slow, and only a few items are shown.
@@ -178,9 +217,9 @@ def weigh(value: Any, spend: Spend) -> None:
     waiting = [value]
     while waiting:
         value = waiting.pop()
-        size = len(value) if isinstance(value, Sized) else 0
         if is_scalar(value):
+            size = len(value) if isinstance(value, str | bytes | bytearray) else 0
             spend(1 + size // _SKIPS + (value.bit_length() // _SKIPS if type(value) is int else 0))
         else:
-            spend(1 + size)
+            spend(1 + length_of(value))
             waiting += children_of(value)[1]
