@@ -154,7 +154,14 @@ class Limit:
     most: int = Field(5, gt=0)
 
 
+def assign(line):
+    line.count, line.tags = 2, []
+    del line.count
+    line.count = 3
+
+
 CHANGES = {
+    "assigned": assign,
     "field": lambda line: setattr(line, "count", 2),
     "default": lambda line: setattr(line, "count", 1),
     "invalid": lambda line: setattr(line, "count", -1),
@@ -192,7 +199,8 @@ class Lines(Machine):
 
 
 def content(machine):
-    return copy.deepcopy([[each.__getstate__() for each in machine.lines + machine.plain], vars(machine.limits[0])])
+    models = machine.lines + machine.plain
+    return copy.deepcopy([[(each.__getstate__(), [*vars(each)]) for each in models], vars(machine.limits[0])])
 
 
 @pytest.mark.parametrize("how", CHANGES)
