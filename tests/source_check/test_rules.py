@@ -354,12 +354,6 @@ CASES = {
         "@on_failed without effect",
         members="mails: Jobs[str]\n@functools.cache\n@on_failed('mails')\ndef failed(self, job):  # here\n    pass",
     ),
-    "an ignored constraint": case(
-        "pass",
-        "accepts any amount, .* use `msgspec.Meta`",
-        "import pydantic",
-        "@command\ndef pay(self, amount: pydantic.PositiveInt):  # here\n    pass",
-    ),
     # -- plugins
     "a plugin's clock": plugin("self.cents[name] = time.time()  # here", "uses time.time, .*; use time_ms"),
     "a plugin's constant": plugin("return FEE", "make it a key of the plugin", "FEE = os.getenv('FEE')  # here"),

@@ -8,7 +8,8 @@ the commands, and of the user's functions that they call, with abstract `values`
 - Its *place* says whether it is an object in the state or in a variable, so that changing it changes that.
 - The labels that reach the state, a result or a decision about them are *used*. `ledger` turns those into findings.
 
-`library` describes Python's own functions. `memos` and `raises` recognize harmless idioms. `plugins` and
+`library` describes Python's own functions, and `models` those of pydantic. `contents` infers what plain objects hold,
+and `storing` finds values that no snapshot can hold. `memos` and `raises` recognize harmless idioms. `plugins` and
 `txraft.typed.lint.commands` list the methods to start from.
 
 A false refusal blocks an upgrade, so whatever the check can't resolve counts as harmless.

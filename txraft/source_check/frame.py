@@ -8,13 +8,13 @@ import contextlib
 import enum
 import re
 import types
-from collections import abc
+from collections import OrderedDict, abc
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from txraft.source_check import lookups, memos
+from txraft.source_check import lookups, memos, models, storing
 from txraft.source_check.ledger import Finding, Write
 from txraft.source_check.names import bind, callee_of, member_of, value_of
 from txraft.source_check.raises import Change, is_housekeeping
@@ -28,6 +28,7 @@ from txraft.source_check.values import (
     APPENDING,
     ITEM,
     KEY,
+    MUTABLE,
     NO_LABELS,
     NOTHING,
     REMOVING,
@@ -61,6 +62,7 @@ UNKEPT = "<unkept>"
 """Like `CHANGES`, but since the last `keep_changes()`, and including housekeeping and called functions' changes."""
 _HAS_ONE = re.compile(r"[=!]= 1\b|(> 1|>= 2):\s+(raise|return)").search
 """Finds a test that a length is 1."""
+_CACHE = ". If that is only a cache, leave it out in __getstate__, and reset it in __setstate__"
 
 Locals = dict[str, Value]
 
@@ -87,6 +89,7 @@ class Effects:
     :ivar losses: the findings for its exceptions that undo a deliberate change, unless a caller catches them.
     :ivar unkept: the labels of `UNKEPT` when it returns.
     :ivar keeps: whether it calls `keep_changes`.
+    :ivar unstorable: the finding for each place where it leaves a flawed value, or None if it may remove that value.
     :ivar always_raises: whether each of its paths ends with an exception, and one of those is a refusal.
     """
 
@@ -97,6 +100,7 @@ class Effects:
     unkept: Labels = NO_LABELS
     keeps: bool = False
     always_raises: bool = False
+    unstorable: dict[State, Finding | None] = attrs.Factory(dict)
 
 
 @attrs.define
@@ -118,6 +122,7 @@ class Frame(abstract.ABC):
     :ivar tests: the labels of those conditions whose blocks contain the statement.
     :ivar receiver: the first argument, which in a method is `self`.
     :ivar is_accepted: whether the current statement has the comment that accepts findings.
+    :ivar destination: the place in the state where this call has last stored a value.
     """
 
     def __init__(self, run: Run, module: Module, title: str, function: Function | None = None) -> None:
@@ -129,6 +134,7 @@ class Frame(abstract.ABC):
         self.effects = Effects()
         self.receiver = NOTHING
         self.loops: list[Loop] = []
+        self.destination: State | None = None
         self._changing: set[ast.AST] = set()  # The statements that change the state, including through calls.
 
     @abstract.abstractmethod
@@ -176,8 +182,11 @@ class Frame(abstract.ABC):
         if store.how in APPENDING and store.value is not None:
             # Each item may have a list of its own, as in `self.inboxes[user].append(text)`.
             order |= recast(store.value.all_labels() & self.run.items - target.own_labels, Cause.ORDER)
+        if self.run.contents and target.is_a(OrderedDict) and store.how in ("=", "setdefault", "move_to_end"):
+            order |= recast(store.key.all_labels() & self.run.items - target.own_labels, Cause.ORDER)
         if type(target.place) is State:
             self._change_state(target, node, store, order)
+            self._note_stored(target, store)
         elif type(target.place) is Variable and not self.is_accepted and self.run.mode is not Mode.SETUP:
             write = self._kind_of_write(target.place, store)
             self.run.ledger.writes.setdefault(target.place, {}).setdefault(write, set()).add(self.site)
@@ -221,12 +230,29 @@ class Frame(abstract.ABC):
         if self.run.mode in (Mode.QUERY, Mode.LEADER) and not self.is_accepted:
             entry, why = self.run.entry
             subject = "" if entry == self.title else f"is called by {entry}, which "
-            self.run.ledger.add(Finding(self.site, subject + why.format(text)))
+            is_plain = self.run.contents and self.run.contents.is_plain(target.place.owner)
+            self.run.ledger.add(Finding(self.site, subject + why.format(text) + (_CACHE if is_plain else "")))
         elif self.run.mode is Mode.COMMAND:
             self.run.ledger.changed.add(target.place)
             self.note_change(UNKEPT, text)
             if not is_housekeeping(store, labels, self.tests):
                 self.note_change(CHANGES, text)
+
+    def _note_stored(self, target: Value, store: Store) -> None:
+        """Record the class of what a change puts into the state, and whether a snapshot can hold it."""
+        assert type(target.place) is State
+        place, project = target.place, self.run.project
+        if store.how in (*REMOVING, "=", "replace"):
+            self.effects.unstorable[place] = None
+        is_item = target.is_a(*MUTABLE) and not self.is_plain(target)
+        if store.value is None or place.owner is None or not (is_item or store.how == "replace"):
+            return
+        self.destination = place if store.how == "replace" else place.inner
+        if self.run.contents:
+            self.run.contents.add(self.destination, store.value, is_named=store.key.constant is not None)
+        if not self.is_accepted and storing.must_be_storable(project, place.owner, place.name):
+            for flaw in (*storing.flaws_in(project, store.key), *storing.flaws_in(project, store.value)):
+                self.effects.unstorable[place] = Finding(flaw.site or self.site, f"stores {flaw.text}")
 
     def note_change(self, variable: str, target: str) -> None:
         """Add the current statement to the pseudo-variable `CHANGES` or `UNKEPT`."""
@@ -266,12 +292,25 @@ class Frame(abstract.ABC):
         if type(member) is property and (setter := callee_of(self.run.project, member.fset)):
             self.call(bind(Value(callees=(setter,)), owner), Arguments(None, [value], {}), is_repeated=True)
             return
+        if storing.intercepts(owner.type, member):
+            value = storing.converted(value)
+        value = models.assigned(self, owner, name, value)
         target = lookups.attribute(self, owner, name, is_read=False)
         is_shared = owner.place is not None or type(owner.live) is Module or issubclass(type(owner.live), type)
         if is_shared and target.place is not None:
             self._replace(target._replace(labels=owner.labels), node, value, value_node)
         if owner.fields is not None and type(target.place) is not State:
             owner.fields[name] = self._assigned(value)
+        if self.run.contents and self.is_plain(owner):
+            self.run.contents.add(State(owner.type, name), value)
+        models.check_assigned(self, owner, name)
+
+    def delete_attribute(self, owner: Value, name: str) -> None:
+        """Forget the flaw of an attribute's value."""
+        name = self._mangled(name)
+        self.effects.unstorable[State(owner.type, name)] = None
+        if owner.fields and name in owner.fields:
+            owner.fields[name] = storing.converted(owner.fields[name])
 
     def _replace(self, target: Value, node: Any, value: Value, value_node: Any) -> None:
         if type(target.place) is Variable and target.place.key is None:
@@ -299,6 +338,25 @@ class Frame(abstract.ABC):
         """Return an attribute of a value."""
         return self._checked(lookups.attribute(self, owner, self._mangled(name)))
 
+    def is_plain(self, value: Value) -> bool:
+        """Return whether a value is an object of a plain class, and the machine may store such objects."""
+        return self.run.contents is not None and self.run.contents.is_plain(value.type)
+
+    def call_special(self, owner: Value, name: str, *arguments: Value) -> Value | None:
+        """Call a special method of a plain object, such as `__getitem__`. Return None if the user hasn't written it."""
+        if not (self.is_plain(owner) and (method := self.attribute(owner, name)).callees):
+            return None
+        return self.call(method, Arguments(None, [*arguments], {}), is_repeated=type(owner.place) is not State)
+
+    def text_of(self, value: Value, *methods: str) -> Labels:
+        """Return the labels of a plain object's text. `methods` are tried in this order, such as `__str__` first."""
+        if not self.is_plain(value):
+            return NO_LABELS
+        name = next((each for each in methods if member_of(value.type, each)[0] is not object), "")
+        if not name and not value.type.__subclasses__():
+            return self.origin(Cause.ADDRESS, f"the default repr of {value.type.__name__}")
+        return (self.call_special(value, name) or NOTHING).labels
+
     def _mangled(self, name: str) -> str:
         is_private = name.startswith("__") and not name.endswith("__") and "." in self.title
         return f"_{self.title.partition('.')[0].lstrip('_')}{name}" if is_private else name
@@ -320,14 +378,19 @@ class Frame(abstract.ABC):
         if real := [value_of(self.run.project, each) for each in items_in(owner.live, key)]:
             sample = merge(real)
             found = found._replace(kind=found.kind or sample.kind, live=sample.live, callees=sample.callees)
+            found = found._replace(flaw=sample.flaw)
+        if self.run.contents and type(owner.place) is State and not (kind or found.kind):
+            kind = self.run.contents.kind_at(owner.place.inner)
         return within(owner, found._replace(kind=kind or found.kind, truth=None), key)
 
     def element(self, values: Value) -> Value:
         """Return any element that iterating over a value yields."""
+        values = self.call_special(values, "__iter__") or values
         return key_of(values) if values.is_a(abc.Mapping) else self.item(values)
 
     def order_of(self, values: Value, node: Any) -> Labels:
         """Return the label of a set's order if iterating over a value follows that order."""
+        values = self.call_special(values, "__iter__") or values
         if not values.is_a(set, frozenset) and values.type not in (abc.Set, abc.MutableSet):
             return origins(values.own_labels, Cause.ORDER)
         # The order of integers only depends on the set's history, which a snapshot doesn't save.

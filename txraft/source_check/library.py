@@ -6,10 +6,12 @@ import ast
 import numbers
 import random
 import re
+import sys
 import uuid
-from collections import abc, deque
+from collections import Counter, OrderedDict, abc, defaultdict, deque
 from typing import TYPE_CHECKING, Any
 
+from txraft.source_check import storing
 from txraft.source_check.source import has_operator
 from txraft.source_check.values import (
     APPENDING,
@@ -30,6 +32,7 @@ from txraft.source_check.values import (
     Value,
     Variable,
     container,
+    is_sorted,
     key_of,
     labels_of,
     merge,
@@ -61,6 +64,8 @@ _WITH_FEW_ARGUMENTS = {
 _SEQUENCES = {"builtins.list": list, "builtins.tuple": tuple, "collections.deque": deque} | dict.fromkeys(
     ("builtins.iter", "builtins.reversed", "itertools.chain", "itertools.cycle"), abc.Iterator
 )
+_DICTS = {"dict": dict, "collections.OrderedDict": OrderedDict, "collections.Counter": Counter}
+_TEXT_METHODS = {"builtins.str": ("__str__", "__repr__"), "builtins.repr": ("__repr__",)}
 _CALLERS = "builtins.", "functools.", "itertools.", "heapq.", "re."
 """The modules whose functions immediately call a function that they get."""
 _CHANGE_ARGUMENT = re.compile(r"heapq\.heap(push|pop|ify|replace|pushpop)|bisect\.insort\w*|random\.shuffle").fullmatch
@@ -72,7 +77,10 @@ _SET_OPERATIONS = {"difference", "intersection", "symmetric_difference", "union"
 
 def call_function(frame: Frame, name: str, call: Arguments) -> Value:
     """Return the result of a library's function or class, such as `builtins.sorted`. `name` is empty if unknown."""
+    if name == "builtins.hash" and (own := frame.call_special(call.first, "__hash__")):
+        return own
     labels = without(call.labels, Cause.ORDER) | _differences(frame, name, call)
+    labels |= frame.text_of(call.first, *_TEXT_METHODS[name]) if name in _TEXT_METHODS else NO_LABELS
     if name == "functools.partial":
         bound = (Callee(it.function, (*it.bound, *call.arguments[1:]), it.is_cached) for it in call.first.callees)
         return Value(
@@ -85,9 +93,9 @@ def call_function(frame: Frame, name: str, call: Arguments) -> Value:
         return Value(fields={})
     results = _callbacks(frame, call) if name.startswith(_CALLERS) else []
     if _CHANGE_ARGUMENT(name):
-        frame.change(
-            call.first, call.source(0), Store("pop" if "pop" in name else "add", Value(labels), call.source(1))
-        )
+        item = call.arguments[1].plus(labels) if len(call.arguments) > 1 else Value(labels)
+        item = item.mapped(lambda labels: without(labels, Cause.ORDER))
+        frame.change(call.first, call.source(0), Store("pop" if "pop" in name else "add", item, call.source(1)))
     if name == "random.Random":
         is_seeded = (call.arguments or call.keywords or call.is_partial) and call.first.truth is not False
         is_seeded = is_seeded or call.first.kind in (int, str)
@@ -130,7 +138,12 @@ def _callbacks(frame: Frame, call: Arguments) -> list[Value]:
     """Call the functions among the arguments, such as a `key`, with the items of the other arguments."""
     values = [*call.arguments, *call.keywords.values()]
     items = [frame.element(each) for each in call.arguments if not (each.callees or each.name)]
-    return [frame.call(each, Arguments(None, items, {}, is_partial=True)) for each in values if each.callees]
+    results = [frame.call(each, Arguments(None, items, {}, is_partial=True)) for each in values if each.callees]
+    if (key := call.keywords.get("key")) and items and frame.is_plain(items[0]):
+        results += [frame.call(key, Arguments(None, items[:1], {}))] if key.name else []
+        if any(flaw.text == storing.ADDRESS for each in results for flaw in storing.flaws_in(frame.run.project, each)):
+            results.append(Value(frame.origin(Cause.ADDRESS, "id")))
+    return results
 
 
 def _reflect(frame: Frame, name: str, call: Arguments) -> Value | None:
@@ -177,11 +190,16 @@ def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> 
     short = name.removeprefix("builtins.")
     if short in ("dict", "copy.copy") and call.first.is_a(abc.Mapping):
         return merge([_copy(frame, call.first), Value(fields=dict(call.keywords))])
-    if short in ("dict", "collections.OrderedDict", "collections.Counter"):
+    if name.startswith("sortedcontainers.") and (kind := _sorted_class(name.rpartition(".")[2])):
+        item = frame.item(call.first) if issubclass(kind, dict) else frame.element(call.first)
+        return container(kind, item if call.arguments else None, without(call.labels, Cause.ORDER) | frame.run.items)
+    if short in _DICTS:
         shape = without(labels_of(call.arguments), Cause.ORDER) | frame.run.items
-        return Value(kind=dict, fields={SHAPE: Value(shape), **call.keywords})
+        # The keys of the positional argument are unknown.
+        entries = {ITEM: NOTHING} if call.arguments or call.is_partial else {}
+        return Value(kind=_DICTS[short], fields={SHAPE: Value(shape), **entries, **call.keywords})
     if short == "collections.defaultdict":
-        return container(dict, frame.call(call.first, Arguments(None, [], {})), frame.run.items)
+        return container(defaultdict, frame.call(call.first, Arguments(None, [], {})), frame.run.items)
     if name not in _SEQUENCES and short not in ("set", "frozenset", "sorted", "filter", "map", "zip", "enumerate"):
         return None
     sources = [(each, call.source(at)) for at, each in enumerate(call.arguments) if not (each.callees or each.name)]
@@ -200,6 +218,16 @@ def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> 
     if short == "map":
         return container(abc.Iterator, merge(results or [Value(labels_of(items))]), shape | order)
     return container(_SEQUENCES.get(name, abc.Iterator), merge(items), shape | order | labels_of(results))
+
+
+def _sorted_class(name: str) -> Any:
+    kind = getattr(sys.modules.get("sortedcontainers"), name, None)
+    return kind if isinstance(kind, type) else None
+
+
+def kind_of_set(frame: Frame, operand: Value) -> Any:
+    """Return the class of a set operation's result, given its left operand."""
+    return operand.type if is_sorted(operand) or frame.is_plain(operand) else set
 
 
 def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> Value | None:
@@ -227,7 +255,7 @@ def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> V
             return container(abc.Iterator, frame.pick(first, source), call.labels - first.all_labels())
         case "copy.deepcopy" | "copy.copy" | "dataclasses.replace" | "attrs.evolve":
             labels = without(first.all_labels(), Cause.ORDER)
-            return Value(labels, first.kind, fields=dict(call.keywords))
+            return Value(labels, first.kind, fields={key: storing.converted(it) for key, it in call.keywords.items()})
     return None
 
 
@@ -314,6 +342,7 @@ def _change(frame: Frame, receiver: Value, name: str, call: Arguments, source: a
         return frame.item(receiver, key).plus(call.first.labels)
     elif name in REMOVING:
         found = frame.item(receiver, key) if receiver.is_a(abc.Mapping) else frame.pick(receiver, source)
+        found = _pair(frame, receiver) if name == "popitem" else found
         frame.change(receiver, source, Store(name, key=call.first))
         return merge([found, *call.arguments[1:]]).plus(call.first.labels)
     elif name in ("extend", "extendleft", "update", "subtract") or name.endswith("_update"):
@@ -328,6 +357,18 @@ def _change(frame: Frame, receiver: Value, name: str, call: Arguments, source: a
     return NOTHING
 
 
+def _pair(frame: Frame, mapping: Value) -> Value:
+    return Value(kind=tuple, fields={0: key_of(mapping), 1: frame.item(mapping)})
+
+
+def _view(frame: Frame, mapping: Value, name: str) -> Value:
+    """Return the result of `keys`, `values` or `items`."""
+    shape = without(mapping.own_labels, Cause.ORDER)
+    if name == "keys":
+        return container(_sorted_class("SortedSet") if is_sorted(mapping) else abc.KeysView, key_of(mapping), shape)
+    return container(abc.Iterator, frame.item(mapping) if name == "values" else _pair(frame, mapping), shape)
+
+
 def _read(frame: Frame, receiver: Value, name: str, call: Arguments) -> Value:
     """Handle a method that doesn't change its receiver."""
     shape = without(receiver.own_labels, Cause.ORDER)
@@ -335,22 +376,24 @@ def _read(frame: Frame, receiver: Value, name: str, call: Arguments) -> Value:
         match name:
             case "get":
                 key = call.first.constant
-                found = merge([frame.item(receiver, key), *call.arguments[1:]]).plus(call.first.labels)
+                # `Mapping.get` calls `__getitem__`.
+                item = frame.call_special(receiver, "__getitem__", call.first) or frame.item(receiver, key)
+                found = merge([item, *call.arguments[1:]]).plus(call.first.labels)
                 is_passed = receiver.place is None and key in (receiver.fields or ()) and not found.may_be_none
                 return found._replace(truth=True if is_passed else None)
-            case "keys":
-                return container(abc.KeysView, key_of(receiver), shape)
-            case "values":
-                return container(abc.Iterator, frame.item(receiver), shape)
-            case "items":
-                pair = Value(kind=tuple, fields={0: key_of(receiver), 1: frame.item(receiver)})
-                return container(abc.Iterator, pair, shape)
+            case "keys" | "values" | "items":
+                return storing.flawed(frame, _view(frame, receiver, name), storing.VIEW if receiver.is_a(dict) else "")
+            case "peekitem":
+                return _pair(frame, receiver).plus(call.labels)
+    if name in ("irange", "islice") and is_sorted(receiver):
+        return storing.flawed(frame, container(abc.Iterator, frame.element(receiver), call.labels), storing.ITERATOR)
     if name == "copy" and receiver.is_a(*MUTABLE):
         return _copy(frame, receiver)
     if name in _SET_OPERATIONS:
         # These operations are commutative, so it doesn't matter which of several sets is the receiver.
         shape = without(shape | call.labels, Cause.ORDER, Cause.PICK)
-        return container(set, frame.element(receiver).mapped(lambda labels: without(labels, Cause.PICK)), shape)
+        item = frame.element(receiver).mapped(lambda labels: without(labels, Cause.PICK))
+        return container(kind_of_set(frame, receiver), item, shape)
     labels = receiver.all_labels() | without(call.labels, Cause.ORDER) | frame.run.items
     if name == "join":
         return Value(labels | frame.order_of(call.first, call.source(0)), str)

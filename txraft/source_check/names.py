@@ -18,7 +18,8 @@ import attrs
 
 from txraft.source_check.library import cause_of
 from txraft.source_check.source import Project
-from txraft.source_check.values import UNKNOWN, Callee, Value, hints_of
+from txraft.source_check.storing import FUNCTION, METHOD
+from txraft.source_check.values import UNKNOWN, Callee, Flaw, Value, hints_of
 from txraft.util.decorators import layers_of
 from txraft.util.fields import is_record
 from txraft.util.written import written_code
@@ -41,11 +42,11 @@ def value_of(project: Project, live: Any) -> Value:
     if kind is types.MethodType and (inner := value_of(project, live.__func__)).callees:
         return bind(inner, value_of(project, live.__self__))
     if is_wrapper(live) and (callee := callee_of(project, live)):
-        return Value(live=live, callees=(callee,))
+        return Value(live=live, callees=(callee,), flaw=Flaw(FUNCTION) if kind in _ROUTINES else None)
     if kind is functools.partial and type(live.func) in _ROUTINES and cause_of(_name_of(live.func)):
         return Value(name=_name_of(live.func))
     if kind in _ROUTINES or live is os.environ or live is sys.argv:
-        return Value(live=live, name=_name_of(live))
+        return Value(live=live, name=_name_of(live), flaw=Flaw(FUNCTION) if kind in _ROUTINES else None)
     return Value(kind=None if live is None else kind, live=live)
 
 
@@ -86,7 +87,8 @@ def callee_of(project: Project, member: Any, is_entry: bool = False) -> Callee |
 
 def bind(function: Value, receiver: Value) -> Value:
     """Return a function as a method of `receiver`."""
-    return Value(callees=(*(each._replace(bound=(*each.bound, receiver)) for each in function.callees),))
+    callees = (*(each._replace(bound=(*each.bound, receiver)) for each in function.callees),)
+    return Value(callees=callees, flaw=Flaw(METHOD) if callees else None)
 
 
 def _name_of(live: Any) -> str:

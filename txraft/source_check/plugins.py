@@ -6,7 +6,7 @@ import ast
 import re
 from typing import Any
 
-from txraft.source_check import lookups
+from txraft.source_check.construction import construct
 from txraft.source_check.frame import Effects, Mode
 from txraft.source_check.interpreter import Interpreter, Run
 from txraft.source_check.ledger import Finding, Ledger
@@ -52,7 +52,7 @@ def findings_in_plugin(machine: Any) -> list[Finding]:
     run = Run(project := Project(kind), ledger := Ledger(_ADVICE))
     if (module := project.module(kind.__module__)) is None:
         raise OSError(f"the module {kind.__module__} has no source file")
-    made = lookups.construct(Interpreter(run, module, kind.__name__), kind, Arguments(None, [], {}, is_partial=True))
+    made = construct(Interpreter(run, module, kind.__name__), kind, Arguments(None, [], {}, is_partial=True))
     own = Value(kind=kind, live=machine, place=State(kind, ""), fields=made.fields)
 
     def enter(mode: Mode, name: str, why: str = "") -> tuple[Value, Effects]:

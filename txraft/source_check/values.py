@@ -10,7 +10,7 @@ import inspect
 import itertools
 import types
 import typing
-from collections import abc, defaultdict, deque
+from collections import Counter, abc, defaultdict, deque
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -27,6 +27,8 @@ class Cause(enum.Enum):
     SECRET = enum.auto()
     ENVIRONMENT = enum.auto()
     HASH = enum.auto()
+    ADDRESS = enum.auto()
+    """It contains the memory address of a plain object."""
     ORDER = enum.auto()
     """It is a sequence with the right items, in the order of a set."""
     PICK = enum.auto()
@@ -52,10 +54,20 @@ class Origin:
 
 @attrs.frozen(cache_hash=True)
 class State:
-    """An attribute of the machine, or of an object in its state. The machine itself has the empty name."""
+    """
+    An attribute of the machine, or of an object in its state. The machine itself has the empty name.
+
+    :ivar depth: 0 for the attribute's value, 1 for an item of that, and so on. As a label, they are all equal.
+    """
 
     owner: type | None
     name: str
+    depth: int = attrs.field(default=0, eq=False)
+
+    @property
+    def inner(self) -> State:
+        """The place of this container's items."""
+        return State(self.owner, self.name, self.depth + 1)
 
 
 @attrs.frozen(cache_hash=True)
@@ -77,6 +89,17 @@ class Variable:
 
     def overlaps(self, other: Variable) -> bool:
         return self.site == other.site and (self.key is None or other.key is None or self.key == other.key)
+
+
+class Flaw(NamedTuple):
+    """
+    Why a value must not be stored. See `storing`.
+
+    :ivar site: where the value is created, if that is known.
+    """
+
+    text: str
+    site: Site | None = None
 
 
 TIME = "the cluster's time"
@@ -117,6 +140,7 @@ class Value(NamedTuple):
     callees: tuple[Callee, ...] = ()
     name: str = ""
     truth: bool | None = None
+    flaw: Flaw | None = None
 
     @property
     def type(self) -> Any:
@@ -165,7 +189,7 @@ class Value(NamedTuple):
             fields = None
         live = self.live if type(self.live) in _SCALARS else id(self.live)
         callees = (*(each.function.node for each in self.callees),)
-        return self.labels, repr(self.kind), live, self.place, fields, callees, self.name, self.truth
+        return self.labels, repr(self.kind), live, self.place, fields, callees, self.name, self.truth, self.flaw
 
 
 class Callee(NamedTuple):
@@ -226,6 +250,11 @@ class Store(NamedTuple):
     key_node: Any = None
 
 
+def is_sorted(value: Value) -> bool:
+    """Return whether a value is one of the containers of `sortedcontainers`."""
+    return value.type is not None and value.type.__module__.startswith("sortedcontainers.")
+
+
 def labels_of(values: Iterable[Value]) -> Labels:
     return NO_LABELS.union(*(each.all_labels() for each in values))
 
@@ -277,6 +306,7 @@ def _merge(one: Value, other: Value, depth: int) -> Value:
         (*{each.function.node: each for each in (*one.callees, *other.callees)}.values(),),
         one.name if one.name == other.name or other.kind is types.NoneType else "",
         one.truth if one.truth == other.truth else None,
+        one.flaw if other.flaw or other.kind is types.NoneType else None,
     )
 
 
@@ -300,6 +330,7 @@ def within(owner: Value, found: Value, key: object = None) -> Value:
     if type(place) is Variable and place.key is None and key is not None:
         narrow = attrs.evolve(place, key=key)
         labels, place = labels - {place} | {narrow} if place in labels else labels, narrow
+    place = place.inner if type(place) is State else place
     is_shared = found.place is not None and type(found.place) is not type(place)
     return found._replace(labels=found.labels | labels, place=found.place if is_shared else place, truth=None)
 
@@ -320,6 +351,8 @@ def item_kind(value: Value, key: object = None) -> Any:
         return value.live.default_factory
     if kind is None or not issubclass(kind, abc.Iterable):
         return None
+    if kind is Counter:
+        return int
     if not arguments:
         return hints_of(kind).get(key) if issubclass(kind, dict) else int if kind is range else None
     if kind is tuple and arguments[-1] is not ...:

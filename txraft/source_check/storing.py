@@ -1,0 +1,115 @@
+"""
+Finds the values that a command must not store, such as a lambda, which no snapshot can hold.
+
+Such a value has a `Flaw`. Unlike a label, a flaw belongs to the value itself, and not to what is computed from it, so a
+list of a generator's items has none. If a value may also be a different one, its flaw is dropped.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import re
+import types
+from collections import abc
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from txraft.source_check.source import Function, Project
+from txraft.source_check.values import ITEM, KEY, MUTABLE, SHAPE, Arguments, Flaw, Value
+from txraft.util.fields import fields_of, is_record, post_init_of
+
+if TYPE_CHECKING:
+    from txraft.source_check.frame import Frame
+
+_MAX_DEPTH = 5
+_CANT = "which no snapshot can hold"
+FUNCTION = f"a function, {_CANT}; store a name, and look up the function in a constant dict"
+METHOD = f"a bound method, {_CANT}; store its object, and call the method on that"
+ITERATOR = f"an iterator, {_CANT}; store a list of its items"
+VIEW = f"a view of a dict, {_CANT}; store a list of its items"
+ADDRESS = "an object's `id`, which differs between servers, and after a restart; number the objects with a counter"
+_FACTORY = f"a defaultdict with a function, {_CANT}; give it a class, such as int or list, or use dict.setdefault"
+_KEY = f"a sorted container with a key function, {_CANT}; put the sort key first in a tuple, or negate the numbers"
+_OF_LIBRARIES = {
+    r"builtins\.id": ADDRESS,
+    r"functools\.partial|operator\.(attrgetter|itemgetter|methodcaller)": FUNCTION,
+    r"itertools\.count": f"an itertools.count, {_CANT}; store an int, and add 1 to it",
+    r"builtins\.(enumerate|filter|iter|map|reversed|zip)|itertools\.(?!tee)[\w.]+": ITERATOR,
+    r"(builtins|io)\.open": f"an open file, {_CANT}; let the caller pass the data",
+    r"random\.Random": f"a random generator, {_CANT}; use self.random",
+    r"(asyncio(\.queues)?|queue)\.\w*Queue": f"a queue, {_CANT}; use collections.deque",
+}
+"""Describes the results of library functions that must not be stored. Each text continues after "stores"."""
+
+
+def flawed(frame: Frame, value: Value, text: str) -> Value:
+    """Return a value with a flaw that arises in the current statement, unless its comment accepts that."""
+    return value._replace(flaw=Flaw(text, frame.site) if text and not frame.is_accepted else None)
+
+
+def converted(value: Value, depth: int = _MAX_DEPTH) -> Value:
+    """Return a value after a conversion that may turn it into a list or a dict, as a field's validation does."""
+    if value.fields and value.place is None and value.is_a(*MUTABLE, tuple):
+        value = value._replace(fields={key: converted(it, depth - 1) for key, it in value.fields.items() if depth})
+    return value._replace(flaw=None)
+
+
+def intercepts(kind: Any, member: object) -> bool:
+    """Return whether an assignment to an attribute may store a different value. `member` is that of the class."""
+    is_descriptor = hasattr(type(member), "__set__") and type(member) is not types.MemberDescriptorType
+    setter = getattr(kind, "__setattr__", None)
+    return is_descriptor or (type(setter) is types.FunctionType and not hasattr(kind, "wake_at"))
+
+
+def flaw_of_call(name: str, call: Arguments) -> str:
+    """Return why the result of a library's function or class must not be stored, or ""."""
+    if name == "collections.defaultdict":
+        return _FACTORY if call.first.flaw else ""
+    if name.startswith("sortedcontainers."):
+        keys = [call.first] if name.endswith("Dict") else [*call.arguments[1:], call.keywords.get("key", Value())]
+        return _KEY if any(each.flaw.text in (FUNCTION, METHOD) if each.flaw else each.name for each in keys) else ""
+    return _flaw_of_name(name)
+
+
+@functools.lru_cache(4096)
+def _flaw_of_name(name: str) -> str:
+    return next((text for pattern, text in _OF_LIBRARIES.items() if re.fullmatch(pattern, name)), "")
+
+
+def flaws_in(project: Project, value: Value, depth: int = _MAX_DEPTH) -> Iterator[Flaw]:
+    """Yield the flaws of a value, and of whatever a snapshot would store with it."""
+    if value.flaw:
+        yield value.flaw
+    if not (value.fields and depth and value.type) or value.is_a(abc.Iterator):
+        return
+    # An assignment with an unknown key may have replaced any entry.
+    for key in [ITEM] if ITEM in value.fields else value.fields:
+        if key not in (SHAPE, KEY) and must_be_storable(project, value.type, str(key)):
+            yield from flaws_in(project, value.fields[key], depth - 1)
+
+
+def must_be_storable(project: Project, kind: Any, name: str) -> bool:
+    """Return False if a snapshot may leave out an attribute, because the class recreates it."""
+    if is_record(kind):
+        recreates = post_init_of(kind) or hasattr(kind, "model_post_init")
+        return not recreates or any(each.name == name for each in fields_of(kind))
+    return is_saved(project, kind, name)
+
+
+def is_saved(project: Project, kind: Any, name: str) -> bool:
+    """Return False if a plain class has a `__getstate__` that may leave out an attribute."""
+    getter = getattr(kind, "__getstate__", None)
+    if is_record(kind) or not hasattr(getter, "__code__") or (function := project.function(getter)) is None:  # type: ignore[arg-type]
+        return True
+    return _is_returned(function, re.sub(r"^_\w+?__", "__", name))
+
+
+def _is_returned(getter: Function, name: str) -> bool:
+    nodes = [*ast.walk(getter.node)]
+    attributes = {each.attr for each in nodes if isinstance(each, ast.Attribute)}
+    if not re.search(r"__dict__|vars\(|\.__getstate__", getter.text):
+        return name in attributes
+    # The method starts from all attributes. It removes those that it names, or any at all if it has a loop.
+    has_loop = any(isinstance(each, ast.For | ast.comprehension) for each in nodes)
+    return not has_loop and not re.search(rf"{name}\b", getter.text)
