@@ -73,7 +73,7 @@ class CarriedState:
         complete_all(self._incomplete)
         fresh = state_of(make(machine), machine)
         set_state(replica.machine, {name: fresh[name] for name in edited_literals(machine, head.in_force.schemas)})
-        schemas = schemas | {"": with_constants(schemas[""], None, lineage_of(machine), machine)}
+        schemas = schemas | {"": with_constants(schemas[""], None, lineage_of(machine), machine, is_atomic=True)}
         # Each mark refers to a class version. Drop those above the new class's version, which may be lower.
         marks = {name: mark for name, mark in head.in_force.marks.items() if mark <= schemas[""].version}
         # No old entry will be replayed, so data of an earlier release gets the rules of a new cluster.

@@ -23,10 +23,11 @@ from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
 from txraft.typed.values.class_names import Classes
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
-from txraft.typed.values.records import RECORD, family_of
+from txraft.typed.values.records import OBJECT, RECORD, family_of
 from txraft.typed.versions.advice import Misfit, Need
 from txraft.typed.versions.migration import Migration, lineage_of
 from txraft.typed.versions.schemas import Schema, stored_types
+from txraft.typed.versions.stored_values import classes_of
 from txraft.util.fields import post_init_name
 from txraft.util.records import record_of
 
@@ -90,7 +91,10 @@ def _stored_records(machine: Any, active: Mapping[str, Schema]) -> Iterator[type
         held = [kind for name, kind in part.attributes.items() if name in schema.attributes]
         yield from (declared := _records_in(stored_types(part, schema)))
         holds_any = any(isinstance(each, kinds.AnyType) for kind in held for each in parts_of(kind))
-        others = Classes(part.machine, classes_in(types_in(part))).undeclared_records()
+        holds_any |= any(family_of(kind) == OBJECT for kind in classes_in(held))
+        named = classes_in(types_in(part))
+        others = Classes(part.machine, named).undeclared_records()
+        others |= {kind for kind in classes_of(machine).values() if family_of(kind) == RECORD} - {*named}
         yield from (kind for kind in sorted(others, key=repr) if holds_any or issubclass(kind, (*declared,)))
 
 

@@ -34,13 +34,14 @@ from txraft.typed.model.scope import Scope, drawing_from, entered
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, store_path, transactions_of
 from txraft.typed.replica.running import clear_entry_cache
 from txraft.typed.snapshots.digest import METHOD
-from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
+from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader
 from txraft.typed.values.encoding import Codec
 from txraft.typed.values.types import reads
 from txraft.typed.versions.migration import Lineage, Migration, title_of, version_of
 from txraft.typed.versions.run_migration import Alive, copy_as, migrate
 from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, Upgrade, follow, upgrades, without_new_revision
 from txraft.typed.versions.scripts import Script, after_script, after_upgrade, digest_of_tables, script_in, sql_in
+from txraft.typed.versions.stored_values import image_for, with_constants
 from txraft.util.tracebacks import traceback_of
 
 if TYPE_CHECKING:
@@ -209,7 +210,11 @@ class Switching:
         return SWITCH + _entries.encode(self._begin(due, level))
 
     def _begin(self, due: Migration, level: int) -> Begin:
-        return Begin(self._replica.versions(), self._schemas_of(due.new, level), self.offer, *self._closed_by(due))
+        schemas = self._schemas_of(due.new, level)
+        if follow(self._replica.active, schemas[""]).is_atomic:
+            # A server may write a snapshot right after the switch, so the names in it must be recorded by then.
+            schemas = schemas | {"": with_constants(schemas[""], None, self._lineage, due.new, is_atomic=True)}
+        return Begin(self._replica.versions(), schemas, self.offer, *self._closed_by(due))
 
     def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
         return SWITCH + _entries.encode(End(index, digest, _storable(problem)))
@@ -326,7 +331,7 @@ class Attempt:
         migration, old, successor = self._migration, self._replica.machine, self._new_replica()
         # The migration destroys the old machine, so it needs a copy. In a forked child, the memory is already a copy.
         if os.getpid() == self._pid:
-            old = copy_as(migration.old, migration.old, self._replica.state())
+            old = copy_as(migration.old, migration.old, self._replica.state(), self._replica.active)
             for path, part in parts_in(old).items():
                 if path in self._replica.parts and part._txraft_revision > 1:
                     part._txraft_revision = self._replica.parts[path]._txraft_revision
@@ -340,7 +345,7 @@ class Attempt:
             if store is not None:
                 closing.callback(store.close)
                 store.begin_migration(rows, self._file, text, alive)
-            chunks = migrate(migration, old, successor.machine, alive)
+            chunks = migrate(migration, old, successor.machine, alive, self._active.is_atomic)
             if (old_store := store_in(old)) is not None and old_store.trouble is not None:
                 # The old database has failed, and the user's method has caught the exception.
                 raise old_store.trouble
@@ -414,7 +419,7 @@ class Attempt:
 
     def _load(self, chunks: Iterable[bytes], digest: str, described: bytes) -> Iterator[None]:
         # Each server loads its new state from the chunks, as after a restart, so that a later restart changes nothing.
-        reader = Reader(image_of(self._migration.new))
+        reader = Reader(image_for(self._migration.new, self._active.is_atomic))
         for chunk in chunks:
             reader.add(chunk)
             yield
