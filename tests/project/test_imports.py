@@ -101,7 +101,7 @@ RULES = {
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
     "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code "
     "interfaces deploy.rules deploy.texts server.plan "
-    "config_values features machine_extras server.check_restore server.history sessions storage",
+    "config_values features machine_extras server.check_restore server.history server.stored_state sessions storage",
     "server.check_restore": "config_values deploy errors interfaces node server storage user_code",
     "server.restore_child": "config.plugins config_values deploy errors interfaces node seams server.service user_code "
     "util",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from itertools import chain
 
@@ -19,6 +20,7 @@ from txraft.machine_extras import ClassPlugin
 from txraft.server.history.replay_plan import fingerprints_in
 from txraft.server.history.service import make_history
 from txraft.server.plan import Plan
+from txraft.server.stored_state import stored_state
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import ComparisonTable
 from txraft.sessions.table import comparisons_after
@@ -32,8 +34,8 @@ def check_fit(plan: Plan, machine: IStateMachine, tries_restore: bool = False) -
     """
     Check the installed code against the stored data, and return the lines to print for the operator.
 
-    These are notes on changed code, keys or versions, or a warning if the data can't be read. This runs no command, no
-    migration and no code from a source archive.
+    These are notes on changed code, keys or versions, or a warning if the data can't be read. This runs no code from a
+    source archive. It loads the state and replays the log only after an edit of a class whose objects may be stored.
 
     :param tries_restore: whether to also restore the newest snapshot with a plugin's changed code.
     :raises ConfigError: the server would refuse to start with this class.
@@ -48,8 +50,8 @@ def check_fit(plan: Plan, machine: IStateMachine, tries_restore: bool = False) -
         data, table = _read(config)
         active = table.code
         if isinstance(plugin, ClassPlugin):
-            earlier = fingerprints_in(make_history(config).archive)
-            code, wrong_copy, on_version = features.check_class(plugin.machine, config, data, active, earlier)
+            earlier, load = fingerprints_in(make_history(config).archive), functools.partial(stored_state, plan)
+            code, wrong_copy, on_version = features.check_class(plugin.machine, config, data, active, earlier, load)
     except (StorageError, ValueError) as error:
         return [f"warning: the code wasn't checked against the data in {config.data_dir}: {error}"]
     if wrong_copy:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind
 from txraft.deploy.source_archive import archives
 from txraft.deploy.texts import changes
-from txraft.errors import ConfigError, WrongVersion
+from txraft.errors import ConfigError, MachineError, WrongVersion
 from txraft.sessions.active_code import Activate
 from txraft.sessions.table import comparisons_after
 from txraft.storage.files import Syncs
@@ -20,12 +21,23 @@ from txraft.typed.model.stores import fingerprinted
 from txraft.typed.replica.offline_checks import active_schemas, active_version, last_active, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.atomicity import losses_in, require_fitting_rule
-from txraft.typed.versions.edits import lost_fields, require_sound_edit, swapped_classes
-from txraft.typed.versions.migration import lineage_of, title_of, version_of
+from txraft.typed.versions.edits import (
+    ON_PLAIN_CLASSES,
+    edited_classes,
+    lost_fields,
+    missing_classes,
+    require_same_fields,
+    require_sound_edit,
+    swapped_classes,
+)
+from txraft.typed.versions.migration import Lineage, lineage_of, title_of, version_of
 from txraft.typed.versions.schemas import Schema, changed_queries
-from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, require_same_meaning, warnings_on_stored_values
+from txraft.typed.versions.stored_values import MAX_PROBLEMS, require_same_meaning, warnings_on_stored_values
 from txraft.user_code.fingerprint import Code
 from txraft.user_code.syntax import prune, tree_of
+
+Load = Callable[[], AbstractContextManager[Any]]
+"""A function that provides a `TypedStateMachine` with the stored state."""
 
 
 class Fit(NamedTuple):
@@ -43,14 +55,17 @@ class Fit(NamedTuple):
     notes: list[str]
 
 
-def check_class(machine: Any, config: Config, data: Peeked, active: Activate | None, earlier: Iterable[str]) -> Fit:
+def check_class(
+    machine: Any, config: Config, data: Peeked, active: Activate | None, earlier: Iterable[str], load: Load
+) -> Fit:
     """
     Check whether the class `machine` can start on the stored `data`, whose active code is `active`.
 
     :param earlier: the fingerprints of the code that is known to have been active before.
+    :param load: called only if it depends on the stored objects whether an edit is refused.
     :raises ConfigError: the server would refuse to start with this class.
     """
-    old, version, wrong_copy = None, 0, ""
+    old, version, wrong_copy, on_objects = None, 0, "", list[str]()
     try:
         last = last_active(data.first_chunk, data.entries(EntryKind.COMMAND))
         version = last.schema.version if last else 0
@@ -67,6 +82,8 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
         if last is not None:
             is_edit = bool(code and active and not any(map(code.has_fingerprint, [active.fingerprint, *earlier])))
             require_fitting_rule(machine, last, data.is_backup, is_edit)
+        if schemas and not (is_active or wrong_copy):
+            on_objects = _check_objects(lineage_of(machine), schemas, data.is_backup, load)
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
         facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""
@@ -83,19 +100,30 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
     warnings = [script_warning] if script_warning else []
     # Without data, the server may be about to join a cluster that needs this code as it is.
     warnings += () if last else (f"a new cluster will refuse this: {it.site} {it.text}" for it in losses_in(machine))
-    warnings += _warnings_on_values(machine, schemas, is_active, data.is_backup) if schemas else ()
+    warnings += (*warnings_on_stored_values(lineage_of(machine), schemas), *on_objects) if schemas else ()
     notes = [*(f"warning: {each}" for each in warnings), *(_notes_on_version(machine, schemas) if schemas else ())]
     return Fit(code, wrong_copy, notes)
 
 
-def _warnings_on_values(machine: Any, schemas: Mapping[str, Schema], is_active: bool, is_backup: bool) -> Iterator[str]:
-    """Warn about edited classes whose instances may be stored where no annotation names them."""
-    yield from warnings_on_stored_values(lineage_of(machine), schemas)
-    running = lineage_of(machine).class_for(schemas)
-    edits = [] if is_active else [lost_fields(running, schemas, is_backup), *swapped_classes(running, schemas).values()]
-    # Only a server has the state, which decides whether these edits are refused.
-    if found := [*dict.fromkeys(why for each in edits for why in each.values())]:
-        yield f"{'; '.join(found[:MAX_PROBLEMS])}. If the state holds such a record, a server will exit; see {LINK}"
+def _check_objects(lineage: Lineage, schemas: Mapping[str, Schema], is_backup: bool, load: Load) -> list[str]:
+    """
+    Judge the edits of classes that no schema describes, as a server would. Return warnings about what remains unsure.
+
+    :raises WrongVersion: the state holds an object that such an edit would damage.
+    """
+    running = lineage.class_for(schemas)
+    edits = [each for found in edited_classes(running, schemas, is_backup).values() for each in found]
+    of_records = lost_fields(running, schemas, is_backup), *swapped_classes(running, schemas).values()
+    if not (edits or any(of_records) or missing_classes(running, schemas)):
+        return []
+    try:
+        with load() as replica:
+            require_same_fields(lineage, schemas, replica.state(), is_backup)
+    except MachineError as error:
+        raise WrongVersion(f"{error}: {error.__cause__}" if error.__cause__ else str(error)) from None
+    # The replay has built the newest objects with the edited class, so they may differ from the servers' objects.
+    unsure = [each.fault for each in edits if not (each.is_general or is_backup)][:MAX_PROBLEMS]
+    return [f"{each}. If the state holds such an object, a server will exit; see {ON_PLAIN_CLASSES}" for each in unsure]
 
 
 def edited_migrations(machine: Any, config: Config, data: Peeked) -> Iterator[str]:

@@ -141,7 +141,7 @@ def _additions(old: ClassRecord, kind: type, added: list[str]) -> Iterator[Edit]
             affects = is_missing if name in fields.initial else lambda _: False
             yield Edit(f"`{title}.{name}` is new, and no stored {title} has it", _default_for(kind, name), affects)
         elif name in old.defaults and not has_default:
-            fault = f"`{title}.{name}` has lost its default, which a stored {title} still needs"
+            fault = f"`{title}.{name}` has lost its default, which a stored {title} may need"
             yield Edit(fault, "Put that default back", is_missing, is_general=False)
         elif name in fields.initial and name not in old.initial and not has_default:
             fault = f"the constructor now assigns `{title}.{name}`, but a stored {title} may not have it"
