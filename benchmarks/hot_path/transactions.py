@@ -10,12 +10,18 @@ import importlib
 import inspect
 import itertools
 import pathlib
+import random
 import sys
 import tempfile
 import time
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import Any
+
+from pydantic import BaseModel
+from sortedcontainers import SortedDict
 
 from benchmarks.support.in_process import Timer, compare
 from txraft import Machine, command, query
@@ -120,6 +126,38 @@ class Shop(Machine):
         return sum(order.total for order in self.orders.values())
 
 
+class Tally(BaseModel):
+    count: int = 0
+
+
+class Containers(Machine):
+    """Its attributes are untyped, because release 0.15 refuses the annotations."""
+
+    values: Any
+
+    @command
+    def reprice(self, key: int) -> None:
+        self.values[key] = self.values.pop(key) + 1
+
+    @command
+    def count(self, key: int) -> None:
+        self.values[key].count += 1
+
+    @command
+    def use(self, key: int, fails: bool = False) -> None:
+        self.values.move_to_end(key)
+        if fails:
+            raise ValueError("declined")
+
+    @command
+    def reset(self) -> None:
+        self.values = defaultdict(int)
+
+    @query
+    def read(self, key: int) -> int:
+        return self.values[key]
+
+
 def replica_of(kind: type[Machine]) -> TypedStateMachine:
     replica = TypedStateMachine(kind)
     replica.apply(1, [replica.next_upgrade(CURRENT, True)], 0)
@@ -128,9 +166,21 @@ def replica_of(kind: type[Machine]) -> TypedStateMachine:
 
 def calls(method: Callable, arguments: Callable[[int], tuple], count: int, orders: int = 20_000) -> Timer:
     """Return a timer of `count` calls. `arguments` gets a number that increases with each call."""
-    replica, numbers = replica_of(Bank if method.__name__ in vars(Bank) else Shop), itertools.count()
+    replica = replica_of(Bank if method.__name__ in vars(Bank) else Shop)
     if type(replica.machine) is Shop:
         replica.apply(2, [encode_call(Shop.fill, (orders,), {})], 0)
+    return timer_of(replica, method, arguments, count)
+
+
+def in_container(kind: type, method: Callable, count: int, *more: object, value: Callable = int) -> Timer:
+    """Return a timer of `count` calls, each for a random one of 300,000 keys in a container of this kind."""
+    replica, draw = replica_of(Containers), random.Random(0).randrange
+    replica.machine.values = kind({key: value() for key in range(300_000)})
+    return timer_of(replica, method, lambda _: (draw(300_000), *more), count)
+
+
+def timer_of(replica: TypedStateMachine, method: Callable, arguments: Callable[[int], tuple], count: int) -> Timer:
+    numbers = itertools.count()
 
     def timer() -> float:
         given = [arguments(next(numbers)) for _ in range(count)]
@@ -192,6 +242,11 @@ CASES: dict[str, Callable[[], Timer]] = {
     "undo the newest key": functools.partial(failing_deletion, 299_990),
     "undo a middle key": functools.partial(failing_deletion, 150_000),
     "undo the oldest key": functools.partial(failing_deletion, 0),
+    "sorted dict": functools.partial(in_container, SortedDict, Containers.reprice, 1000),
+    "model": functools.partial(in_container, dict, Containers.count, 2000, value=Tally),
+    "move": functools.partial(in_container, OrderedDict, Containers.use, 2000),
+    "undo a move": functools.partial(in_container, OrderedDict, Containers.use, 10, True),
+    "query beside a defaultdict": functools.partial(in_container, dict, Containers.read, 5000),
     "start": start,
 }
 
