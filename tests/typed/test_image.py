@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from txraft import Machine, query
 from txraft.core.levels import CURRENT, Level
 from txraft.dev.carry_over.state import CarriedState
-from txraft.typed.snapshots import image
+from txraft.typed.snapshots import image, writer
 from txraft.typed.state_machine import TypedStateMachine
 
 
@@ -180,7 +180,7 @@ def check_drawn_state(data):
     replica = founded(machine, **state)
     with pytest.MonkeyPatch.context() as patch:
         for name in ("FIRST_ITEMS", "PIECE_ITEMS"):
-            patch.setattr(image, name, data.draw(st.sampled_from([1, 3, 100])))
+            patch.setattr(writer, name, data.draw(st.sampled_from([1, 3, 100])))
         other = restarted(replica)
         assert other.snapshot() == carried_over(replica) == replica.snapshot()
     assert exactly({name: getattr(other.machine, name) for name in state}) == exactly(state)
@@ -432,7 +432,7 @@ def test_a_large_state_is_written_and_read_in_small_steps():
     restoring, counts = other.restoring(), [0]
     for chunk in chunks:
         restoring.add(chunk)
-        counts.append(len(restoring._reader._objects))
+        counts.append(len(restoring._reader._numbers))
     assert max(map(int.__sub__, counts[1:], counts)) < 3 * image.PIECE_ITEMS
     assert other.machine.jobs == {}
     restoring.finish()

@@ -81,11 +81,8 @@ def test_a_refusal_says_what_to_use_instead(kind, members, advice):
 @pytest.mark.parametrize(
     ("kind", "value", "warning"),
     [
-        (dict[str, int], collections.Counter(), "Shop.a: Counter() in its initial value turns from Counter into dict"),
-        (dict[str, int], collections.defaultdict(int), "use dict, with `get` or `setdefault`"),
+        (dict[str, int], collections.defaultdict(lambda: 0), "from defaultdict into dict"),
         (dict[str, list[int]], {"ann": (1,)}, "from tuple into list"),
-        (Point, Pixel(), "from Pixel into Point"),
-        (Any, Point(), "from Point into dict"),
         (set, {decimal.Decimal(1)}, "from Decimal into str"),
         (dt.datetime, dt.datetime(2026, 1, 1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin")), "loses the time zone"),
     ],

@@ -1,4 +1,6 @@
-"""Takes apart and rebuilds instances of dataclasses, attrs classes and msgspec structs, without running their code."""
+"""
+Takes apart and rebuilds dataclasses, attrs classes, msgspec structs and pydantic models, without running their code.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +9,9 @@ import copy
 import functools
 import inspect
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
-from operator import setitem
+from operator import attrgetter, or_, setitem
 from types import MemberDescriptorType
 from typing import Any
 
@@ -19,6 +21,7 @@ from txraft.util.fields import Field, fields_of, is_attrs, is_model, is_record, 
 from txraft.util.written import written_code
 
 MODEL_SLOTS = "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__"
+"""Where pydantic keeps the names of a model's explicitly set fields, its extras and its private attributes."""
 
 
 class Record:
@@ -56,7 +59,9 @@ class Record:
         self._descriptors = {name for name, value in members.items() if inspect.isdatadescriptor(value)}
         self.caches_hash = any(_HASH in _names_used(vars(base).get("__hash__")) for base in kind.__mro__)
         if self.is_model or not is_record(kind):
-            self.is_frozen, has_eq = self.is_model and bool(kind.model_config.get("frozen")), True
+            # Even a frozen model can assign its private attributes.
+            self.is_frozen = self.is_model and bool(kind.model_config.get("frozen"))
+            has_eq = self.is_model and not kind.__private_attributes__
         elif is_attrs(kind):
             # All frozen attrs classes share one `__setattr__`, and `Field` is such a class.
             self.is_frozen, has_eq = kind.__setattr__ is Field.__setattr__, kind.__eq__ is not object.__eq__
@@ -65,30 +70,32 @@ class Record:
             self.is_frozen, has_eq = options.frozen, options.eq
         self.is_value = bool(self.is_frozen and has_eq)
 
-    def with_fields(self, names: Sequence[str]) -> Record:
+    def with_fields(self, names: Sequence[str], omitted: Iterable[str] = ()) -> Record:
         """
         Return a copy of this `Record` with which a snapshot stores only the fields `names`, in that order.
 
-        Attributes that aren't fields are still stored.
+        Attributes that aren't fields are still stored, unless they are `omitted`.
         """
         other, keys = copy.copy(self), {name: key for key, name in self.fields.items()}
         other.fields = {keys[name]: name for name in names}
-        other.cached = self.cached | (keys.keys() - {*names})
+        other.cached = self.cached | (keys.keys() - {*names}) | {*omitted}
         return other
 
-    def make(self, count: int) -> list[Any]:
+    def make(self, count: int, names: Iterable[str] = ()) -> list[Any]:
         """
         Create `count` blank objects of the class, without running its initialization code.
 
         They have no attributes, except that structs have placeholders: `set` or `unset` each field.
+
+        :param names: the attributes that the objects of a class without fields will get.
         """
         if issubclass(self.kind, msgspec.Struct):
             return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
-        if self.has_dict and is_record(self.kind) and not self.is_model:
+        if self.has_dict and not self.is_model and (self.fields or not hasattr(self.kind, "__del__")):
             # To save memory, Python shares attribute names among a class's instances, but only the names that the first
             # instance had. So populate a throwaway instance first.
             first = [object.__new__(self.kind)]
-            for name in self.fields.values():
+            for name in self.fields.values() or names:
                 self.set(first, name, [None])
         records: list[Any] = [*map(object.__new__, repeat(self.kind, count))]
         self.reset_hashes(records)
@@ -121,8 +128,28 @@ class Record:
 
     def names_in(self, record: object) -> tuple[str, ...]:
         """Return the names of the attributes that are set on an object, in its slots or its `__dict__`."""
-        slots = [name for name in self.slots if hasattr(record, name)]
+        slots = [name for name in self.slots if self.have_slot([record], name)]
         return (*slots, *vars(record)) if self.has_dict else (*slots,)
+
+    def have_slot(self, records: Sequence[object], name: str) -> bool:
+        """Return whether a slot is set on all these objects. Unlike `hasattr`, this doesn't call `__getattr__`."""
+        try:
+            deque(map(self.slots[name].__get__, records), 0)
+        except AttributeError:
+            return False
+        return True
+
+    def mappings(self, records: Sequence[object], slots: Sequence[str] | None = None) -> list[dict[str, Any]]:
+        """Return the attributes of each object by name, with all slots or only with `slots`. Don't change them."""
+        slots = [*self.slots] if slots is None else slots
+        if not slots:
+            return [*map(vars, records)] if self.has_dict else [{}] * len(records)
+        try:
+            rows = zip(*[map(self.slots[name].__get__, records) for name in slots], strict=True)
+            found = [*map(dict, map(zip, repeat(slots), rows))]
+        except AttributeError:
+            found = [{it: self.slots[it].__get__(one) for it in slots if self.have_slot([one], it)} for one in records]
+        return [*map(or_, found, map(vars, records))] if self.has_dict else found
 
     def get(self, records: Sequence[object], name: str, dicts: Sequence[dict[str, Any]] = ()) -> list[Any]:
         """
@@ -170,13 +197,13 @@ class Record:
             for model in records:
                 vars(model).update({key: vars(model).pop(key) for key in self.fields if key in vars(model)})
 
-    def add_private(self, models: Sequence[Any]) -> None:
-        """Give restored pydantic models the defaults of any private attributes that are new."""
-        for name, about in self.kind.__private_attributes__.items():
-            if about.default_factory or type(about.default).__name__ != "PydanticUndefinedType":
-                for model in (each for each in models if name not in (each.__pydantic_private__ or ())):
-                    value = about.default_factory() if about.default_factory else copy.deepcopy(about.default)
-                    self.set([model], MODEL_SLOTS[2], [{**(model.__pydantic_private__ or {}), name: value}])
+    def set_model_data(
+        self, models: Sequence[object], given: Iterable[object], extras: Iterable[object], private: Iterable[object]
+    ) -> None:
+        """Complete pydantic models with the results of `given_in`, `extras_of` and `private_in`."""
+        for name, values in zip(MODEL_SLOTS, (given, extras, private), strict=True):
+            if name in self.slots:
+                self.set(models, name, values)
 
     def derive(self, records: Sequence[object], kept: Sequence[str], may_fail: bool = False) -> None:
         """
@@ -223,6 +250,33 @@ class Record:
 
 
 record_of = functools.cache(Record)
+
+_given, _extras, _private = map(attrgetter, MODEL_SLOTS)
+
+
+def given_in(models: Sequence[object]) -> list[set[str]]:
+    """Return the names of the fields that have been set explicitly, for each of these pydantic models."""
+    return [*map(_given, models)]
+
+
+def extras_of(models: Sequence[object]) -> list[dict[str, Any] | None]:
+    """Return the extras of each of these pydantic models. They are None unless the class allows extras."""
+    return [*map(_extras, models)]
+
+
+def private_in(models: Sequence[Any]) -> list[dict[str, Any]]:
+    """Return the private attributes of each of these models of one class, or [] if the class declares none."""
+    return [each or {} for each in map(_private, models)] if type(models[0]).__private_attributes__ else []
+
+
+def private_factories(kind: Any) -> dict[str, Callable[[], object]]:
+    """Return a function that creates the default, for each private attribute of a model that has one."""
+    return {
+        name: about.default_factory or functools.partial(copy.deepcopy, about.default)
+        for name, about in kind.__private_attributes__.items()
+        if about.default_factory or type(about.default).__name__ != "PydanticUndefinedType"
+    }
+
 
 _HASH = "_attrs_cached_hash"
 """The attribute in which attrs caches a hash with `cache_hash=True`. The hash differs between processes."""

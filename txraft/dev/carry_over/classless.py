@@ -74,8 +74,7 @@ class _ClasslessReader(Reader):
             [state[name]] = self._values(iter((yield)))
             while self._unfilled:
                 yield from self._fill(*self._unfilled.popleft())
-        for fill, container, items in self._late_fills:
-            fill(container, items)
+        self._late.finish()
         self._state = state
         yield
 

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.dev.carry_over.classless import Stored, StoredMember, StoredRecord, StoredRow
-from txraft.typed.model.machine import empty_of
+from txraft.typed.model.initial_state import empty_of
 from txraft.typed.snapshots.conversion import choices_in, item_types, member_of
 from txraft.typed.snapshots.image import shown
 from txraft.typed.values.class_names import Classes

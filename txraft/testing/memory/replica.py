@@ -19,6 +19,7 @@ from txraft.sessions.results import NotKeepable, encode_answer
 from txraft.typed.calls.methods import signature_of
 from txraft.typed.calls.wire import MAX_RESULT_BYTES, digest
 from txraft.typed.replica.scheduler import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS
+from txraft.typed.replica.watchdog import Watchdog
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.undo.plain_objects import prepare
 
@@ -39,6 +40,7 @@ class Replica:
     def __init__(self, machine: Any, time_ms: int) -> None:
         self.lock = threading.RLock()
         self.typed = TypedStateMachine(machine)
+        self._watchdog = Watchdog(self.typed)
         self._index = 0
         self._began_ms = time_ms
         self._elapsed_ms = 0
@@ -89,6 +91,7 @@ class Replica:
         with self.lock:
             if (undo := self.typed.undo) is not None and not undo.depth:
                 undo.orders.clear()  # The test may have deleted keys directly.
+            self._watchdog.follow()
             if self._is_serving or (transactions := self.typed.transactions) is None:
                 yield
                 return
@@ -169,7 +172,8 @@ class Replica:
         """
         Fire due timers and apply the leader's own commands until there are no more, and then notify the listeners.
 
-        :raises RuntimeError: a timer or `on_leader` method has raised an exception, or the machine never settles.
+        :raises RuntimeError: a timer or `on_leader` method has raised an exception, the machine never settles,
+            or no snapshot can hold the state.
         """
         try:
             self.typed.bug = None
@@ -177,6 +181,7 @@ class Replica:
                 is_busy, has_moved = self._step(has_moved), False
                 self._require_no_bug()
                 if not is_busy:
+                    self._require_storable()
                     return
             raise RuntimeError(
                 f"{type(self.typed.machine).__name__} always has something to do; after wake, wake_at must return a "
@@ -202,6 +207,10 @@ class Replica:
             error, lines = self.typed.bug
             where = ", ".join([f"{type(error).__name__}: {error}", *lines])
             raise RuntimeError(f"a timer or an @on_leader method has raised {where}") from error
+
+    def _require_storable(self) -> None:
+        if problem := self._watchdog.problem():
+            raise RuntimeError(f"a server's next snapshot would fail: {problem}")
 
     # -- waiting
 

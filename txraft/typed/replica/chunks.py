@@ -22,11 +22,12 @@ from txraft.typed.model.stores import (
     new_store,
 )
 from txraft.typed.replica.running import RunningClass, RunningVersion, struct_of
-from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, image_of, shown
+from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, shown
 from txraft.typed.values.encoding import Codec, StateCodec, change_in
 from txraft.typed.versions.migration import Lineage
 from txraft.typed.versions.migration_entries import Switches
 from txraft.typed.versions.schemas import ActiveVersion
+from txraft.typed.versions.stored_values import image_under
 from txraft.typed.versions.token_floor import Floor
 
 
@@ -85,7 +86,8 @@ def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iter
         later.pop()
     head = heads.encode((*running.machine._position, version.active, *later))
     rows = version.transactions.store.freeze().chunks() if version.transactions is not None else ()
-    return chain([head], rows, running.image.write(state) if version.is_current else _chunks_of_0_2(running, state))
+    image = image_under(running.kind, version.active)
+    return chain([head], rows, image.write(state) if version.is_current else _chunks_of_0_2(running, state))
 
 
 def _chunks_of_0_2(running: RunningClass, state: dict[str, object]) -> Iterator[bytes]:
@@ -169,7 +171,7 @@ class Restoring:
             if active.level >= Feature.EXACT_TYPED_STATE:
                 own = lineage.schemas(self._kind)
                 is_upgrade = any(own[path].has_newer_version(each) for path, each in active.schemas.items())
-                self._reader = Reader(image_of(self._kind), is_upgrade)
+                self._reader = Reader(image_under(self._kind, active), is_upgrade)
             if self._files is not None and active.has_database:
                 self._rows = new_store(self._kind).receiver(self._files.directory)
         self._head = head

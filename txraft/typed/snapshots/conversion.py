@@ -22,8 +22,7 @@ from twisted.logger import Logger
 from txraft.typed.calls.round_trip import changes
 from txraft.typed.values.encoding import StateCodec, exact, inner_values, type_info
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import RECORD, family_of
-from txraft.util.records import record_of
+from txraft.typed.values.records import OBJECT, RECORD, attributes_of, family_of
 
 
 def reencoded(value: object, annotation: Any, title: str) -> Any:
@@ -97,7 +96,7 @@ class _Walk:
         if isinstance(value, tuple | frozenset):
             items = map(self.replaced, value, item_types(kind))
             return frozenset(items) if own is frozenset else tuple.__new__(own, items)
-        is_reused = isinstance(value, dict | list | set | deque) or family_of(own) == RECORD
+        is_reused = isinstance(value, dict | list | set | deque) or family_of(own) in (RECORD, OBJECT)
         if is_reused and (key := (id(value), id(kind))) not in self._seen:
             self._seen[key] = value
             # A potential key needs its final hash now. Other values are queued, so that deep nesting doesn't overflow
@@ -132,7 +131,7 @@ class _Walk:
             value.clear()
             (value.update if isinstance(value, set) else value.extend)(items)
         else:
-            about = record_of(value.__class__)
+            about = attributes_of(value.__class__)
             for name in about.names_in(value):
                 [item] = about.get([value], name)
                 about.set([value], name, [self.replaced(item, fields.get(name))])

@@ -24,6 +24,9 @@ from uuid import UUID
 
 import msgspec
 
+from txraft.typed.values.objects import LOCKS
+from txraft.typed.values.texts import text_of
+
 Progress = Callable[[int], None]
 _T = TypeVar("_T")
 
@@ -171,6 +174,11 @@ def of_plain(value: Any) -> bytes:
 
 def of_scalar(value: Any) -> bytes:
     """Return the digest encoding of any scalar, including instances of subclasses."""
+    if (text := text_of(type(value))) is not None:
+        # Always hash the text, because a short digest is kept verbatim, and logs store digests.
+        return encode((text.name, _hash(of_plain(text.to_plain(value)))))
+    if type(value) in LOCKS:
+        return encode(("lock",))
     if isinstance(value, float):
         return _of_float(value)
     if isinstance(value, Decimal | Fraction):

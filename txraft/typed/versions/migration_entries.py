@@ -358,12 +358,13 @@ class Attempt:
         """Give both machines random values that depend on the secret. Return the scope for the migration's method."""
         level, random, seed = self._active.level, self._replica.sources.random, seed_of(old)
         if level < Feature.SHARED_RANDOM:
+            set_state(new, state_of(make(self._migration.new, None, level), self._migration.new))
             # `new` gets the same sequence from its replica.
             old.random = random(seed)
             return Scope(level, is_replicated=True)
         # Without a cluster, as in `raftctl import`, all migrations have the position of the last command.
         kind, seed = self._migration.new, f"migration {self._active.schema.version} {seed}"
-        set_state(new, state_of(make(kind, random(f"init {seed}")), kind))
+        set_state(new, state_of(make(kind, random(f"init {seed}"), level), kind))
         clear_entry_cache(new)
         return drawing_from(random(seed))._replace(level=level)
 

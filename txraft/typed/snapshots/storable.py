@@ -1,0 +1,162 @@
+"""Decides which values a snapshot stores. Digests ask here too, because they must cover nothing else."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter, OrderedDict, defaultdict, deque
+from decimal import Decimal
+from itertools import chain
+from typing import Any
+
+from txraft.typed.snapshots.scalars import SCALARS
+from txraft.typed.snapshots.unwritable import NotStorable
+from txraft.typed.values.class_names import Classes
+from txraft.typed.values.encoding import PLAIN
+from txraft.typed.values.objects import LOCKS, NO_KEY, has_own_state, is_sorted, object_of, state_of, why_unstorable
+from txraft.typed.values.records import OBJECT, RECORD, family_of
+from txraft.typed.values.texts import text_of
+from txraft.util.fields import is_attrs
+from txraft.util.real_time import dt
+
+MODEL, STATE, TEXT, LOCK = "model", "state", "text", "lock"
+"""The codes of the columns that aren't named after a class or a family. See `image`."""
+
+CONTAINERS: dict[str, Any] = {
+    each.__name__: each for each in (list, set, deque, dict, Counter, OrderedDict, defaultdict)
+}
+FACTORIES: dict[str, Any] = {
+    each.__name__: each for each in (int, float, str, bool, bytes, tuple, Decimal, dt.timedelta, *CONTAINERS.values())
+}
+"""The built-in `default_factory` values that a snapshot can store for a `defaultdict`, by name."""
+
+_COLLECTIONS = frozenset({tuple, frozenset, *CONTAINERS.values()})
+_ATOMS = PLAIN | {*SCALARS}
+_NARROW_DEPTH = 3
+"""How many levels of containers `Storable.can_store` inspects unless `Classes.is_wide`, as release 0.15 did."""
+
+_FACTORY_ADVICE = (
+    "give the defaultdict a class, such as list, or int for `lambda: 0`. For nested ones, use defaultdict(Counter), "
+    "defaultdict(dict) with setdefault, or tuples as keys"
+)
+
+
+class Storable:
+    """Checks the values of one attribute against its `Classes`. Each method raises `NotStorable` with advice."""
+
+    def __init__(self, classes: Classes) -> None:
+        self._classes = classes
+        self._accepted: dict[int, object] = {}  # What `can_store` needn't inspect again, by `id`.
+
+    def name_of(self, kind: type, example: object) -> str:
+        """Return the name under which a snapshot stores a class that isn't built in. `example` is an instance."""
+        family = family_of(kind)
+        if not (name := self._classes.name_of(kind)):
+            raise NotStorable(example, self._advice_for(kind))
+        if family == OBJECT and (why := why_unstorable(kind)):
+            raise NotStorable(example, why)
+        return name
+
+    def _advice_for(self, kind: type) -> str:
+        if is_sorted(kind) or text_of(kind) or kind in LOCKS:
+            return "raise the class's `version` once all members have txraft 0.16"
+        return self._classes.why_unnamed(kind) if family_of(kind) else ""
+
+    def options_of(self, kind: type, containers: list[Any]) -> list[Any]:
+        """Return the `maxlen` or the name of the `default_factory` of each container, if their class has either."""
+        if kind is deque:
+            return [each.maxlen for each in containers]
+        if kind is defaultdict:
+            return [self._factory(each.default_factory) for each in containers]
+        for each in containers if is_sorted(kind) else ():
+            if each.key is not None:
+                raise NotStorable(each, NO_KEY)
+        return []
+
+    def _factory(self, factory: Any) -> str | None:
+        if factory is None:
+            return None
+        if isinstance(factory, type):
+            name = factory.__name__ if factory in FACTORIES.values() else self._classes.name_of(factory)
+            if FACTORIES.get(name) is factory or (name and (is_sorted(factory) or family_of(factory) == OBJECT)):
+                return name
+            if self._classes.find(RECORD, name) is factory:
+                return name
+        raise NotStorable(factory, _FACTORY_ADVICE)
+
+    def require_no_constant(self, objects: list[Any]) -> None:
+        """Refuse a plain object that a module or a class holds, and that only equals itself."""
+        constants = self._classes.constants
+        if constants and not constants.keys().isdisjoint(map(id, objects)):
+            constant = next(each for each in objects if id(each) in constants)
+            raise NotStorable(
+                constant,
+                f"a copy wouldn't equal the constant {constants[id(constant)]}, so use a member of an enum, define "
+                "`__eq__`, or create a new object here",
+            )
+
+    def can_store(self, values: list[Any]) -> bool:
+        """
+        Return whether a snapshot stores these values of a record's attribute that isn't a field. This doesn't raise.
+
+        It follows containers and plain objects, but not the fields of records.
+        """
+        if _ATOMS.issuperset(map(type, values)):
+            return True
+        seen: dict[int, object] = {}
+        with contextlib.suppress(NotStorable):
+            depth = 0
+            while values and (self._classes.is_wide or depth < _NARROW_DEPTH):
+                groups = defaultdict(list)
+                for each in values:
+                    if type(each) not in _ATOMS and id(each) not in seen and id(each) not in self._accepted:
+                        seen[id(each)] = each
+                        groups[type(each)].append(each)
+                values, depth = [*chain.from_iterable(map(self._inside, groups, groups.values()))], depth + 1
+            if not values:
+                self._accepted |= seen
+            return True
+        return False
+
+    def _inside(self, kind: Any, values: list[Any]) -> list[Any]:
+        """Check values of one type, and return their items or attributes."""
+        if self._classes.is_wide and (kind in LOCKS or text_of(kind)):
+            return []
+        if kind not in _COLLECTIONS:
+            self.name_of(kind, values[0])
+        # Omit instances of attrs classes unless an annotation names one, as stored snapshots do.
+        if is_attrs(kind) and not self._classes.has_attrs:
+            raise NotStorable(values[0])
+        if kind in _COLLECTIONS or is_sorted(kind):
+            self.options_of(kind, values)
+            return [*chain(*values, *(map(kind.values, values) if issubclass(kind, dict) else ()))]
+        if family_of(kind) != OBJECT:
+            return []
+        self.require_no_constant(values)
+        return stored_in(kind, values)
+
+
+def states_of(objects: list[Any]) -> list[Any]:
+    """Return the `state_of` each of these plain objects. :raises NotStorable: their `__getstate__` has failed."""
+    try:
+        states = [*map(state_of, objects)]
+    except (MemoryError, RecursionError):
+        raise
+    except Exception as error:
+        # The error's text may show a secret.
+        raise NotStorable(objects[0], f"its `__getstate__` raises {type(error).__name__}, so correct that") from None
+    if not hasattr(type(objects[0]), "__setstate__") and not all(map(_has_only_attributes, states)):
+        raise NotStorable(objects[0], "its `__getstate__` returns no dict of attributes, so define `__setstate__`")
+    return states
+
+
+def _has_only_attributes(state: Any) -> bool:
+    parts = state if type(state) is tuple and len(state) == 2 else [state]
+    return all(each is None or (type(each) is dict and {*map(type, each)} <= {str}) for each in parts)
+
+
+def stored_in(kind: type, objects: list[Any]) -> list[Any]:
+    """Return the values that a snapshot stores for these objects of one plain class."""
+    if has_own_state(kind):
+        return states_of(objects)
+    about = object_of(kind)
+    return [it for each in about.mappings(objects) for name, it in each.items() if name not in about.cached]
