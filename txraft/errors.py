@@ -64,6 +64,22 @@ class Refusal(TxraftError):
     """A request wasn't executed, or its outcome is unknown. Each subclass says whether you can repeat it."""
 
 
+class ValidationError(Refusal, ValueError):
+    """
+    An argument violates a constraint, or a validator has rejected it. Nothing was done: correct the argument.
+
+    A client whose own class has the rule raises pydantic's `ValidationError` instead. Both are a `ValueError`.
+
+    :ivar method: the name of the command or query.
+    :ivar field: the path to the value, such as `transfer.amount`; empty if no single value is at fault.
+    :ivar why: what is wrong. It doesn't contain the value.
+    """
+
+    def __init__(self, method: str, field: str, why: str) -> None:
+        super().__init__(": ".join(filter(None, (method, field, why))))
+        self.method, self.field, self.why = method, field, why
+
+
 class NotLeader(Refusal):
     """
     This server isn't the leader. It couldn't forward the request in time, or the caller had turned forwarding off.

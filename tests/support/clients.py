@@ -25,7 +25,7 @@ from txraft.typed.calls.wire import (
     encode,
 )
 
-HELLO = Hello(VERSION, joins=True, packs=True, scouts=True, withdraws=True)
+HELLO = Hello(VERSION, joins=True, packs=True, scouts=True, withdraws=True, rules=frozenset())
 
 
 def no_probe(data: bytes) -> None:

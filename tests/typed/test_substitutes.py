@@ -11,17 +11,28 @@ from typing import Annotated, Any
 
 import msgspec
 import pydantic
+import pydantic.v1
 import pytest
 
 from txraft import Machine, query
 from txraft.errors import ConfigError
 from txraft.parts import Coordinator, Jobs
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.values.encoding import Codec
 
 
-class Model(pydantic.BaseModel):
+class OldModel(pydantic.v1.BaseModel):
     size: int = 0
+
+
+class Row(pydantic.BaseModel):
+    """Like a table of SQLModel."""
+
+
+Row._sa_class_manager = {}
+
+
+class Totals(collections.Counter):
+    pass
 
 
 @dataclasses.dataclass
@@ -32,16 +43,6 @@ class Point:
 @dataclasses.dataclass
 class Pixel(Point):
     colour: str = ""
-
-
-@pydantic.dataclasses.dataclass
-class Checked:
-    size: pydantic.PositiveInt = 1
-
-
-@pydantic.dataclasses.dataclass
-class WithField:
-    size: int = pydantic.Field(default=1, gt=0)
 
 
 class Name(str):
@@ -59,17 +60,15 @@ def shop(kind, **members):
 @pytest.mark.parametrize(
     ("kind", "members", "advice"),
     [
-        (dict[str, list[Model]], {}, "Shop.a: values of the type Model can't be encoded; use a dataclass with the"),
-        (Jobs[Model], {}, "Shop.a: values of the type Model can't be encoded; use a dataclass"),
-        (pydantic.HttpUrl | None, {}, "use a plain type, such as str"),
-        (collections.defaultdict[str, int], {}, "use dict, with `get` or `setdefault`"),
-        (collections.deque[int], {}, "use list"),
+        (dict[str, list[OldModel]], {}, "Shop.a: values of the type OldModel can't be encoded; name a subclass of"),
+        (Jobs[Row], {}, "instead of a model of an ORM"),
+        (pydantic.NameEmail | None, {}, "use a plain type such as str"),
+        (Totals, {}, "use Counter itself"),
+        (collections.abc.Callable[[], int], {}, "store a name"),
         (pathlib.Path | None, {}, "use str"),
         (Name, {}, "use str itself"),
-        (Point | Pixel, {}, "`msgspec.Struct` with `tag=True`"),
-        (Any, {"a": {"ann": [Model()]}}, "Shop.a: a value of the type Model can't be encoded; use a dataclass"),
         (list[int], {"a": dataclasses.field(default_factory=list)}, "write the value itself"),
-        (WithField | None, {}, "WithField.size: a value of the type FieldInfo can't be encoded; write the value"),
+        (int, {"a": pydantic.Field(1, gt=0)}, "put `Field` into the type"),
     ],
 )
 def test_a_refusal_says_what_to_use_instead(kind, members, advice):
@@ -101,6 +100,7 @@ def test_an_initial_value_that_changes_is_served_with_a_warning(kind, value, war
     ("kind", "value"),
     [
         (float, 0),
+        (list[pydantic.PositiveInt], [1]),
         (Point, Point(1)),
         (dict[str, set[int | str]], {"ann": {1, "b", 2**70}}),
         (dt.datetime, dt.datetime(2026, 1, 1, tzinfo=dt.UTC)),
@@ -109,12 +109,3 @@ def test_an_initial_value_that_changes_is_served_with_a_warning(kind, value, war
 )
 def test_a_value_that_stays_gets_no_warning(kind, value):
     assert TypedPlugin(shop(kind, a=value)).doubts() == TypedPlugin(Coordinator).doubts() == []
-
-
-@pytest.mark.parametrize(
-    ("kind", "warning"), [(list[Checked], "validators don't run"), (list[pydantic.PositiveInt], "don't check it")]
-)
-def test_checks_of_pydantic_that_never_run_are_served_with_a_warning(kind, warning):
-    assert Codec(kind).decode(msgspec.msgpack.encode([{"size": -1} if kind == list[Checked] else -1]))
-    [found] = TypedPlugin(shop(kind)).doubts()
-    assert warning in found

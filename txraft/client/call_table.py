@@ -48,6 +48,7 @@ from txraft.errors import (
     Refusal,
     SessionExpired,
     Unavailable,
+    ValidationError,
 )
 from txraft.typed.calls import packs
 from txraft.typed.calls.methods import name_of_call
@@ -542,7 +543,7 @@ class CallTable:
                 member.is_alone = True
             self._send_again(members)
         elif refused.reason is Reason.REFUSED and call.kind is not OPEN:
-            self._fail(call, Refusal(refused.text))
+            self._fail(call, ValidationError(*refused.invalid) if refused.invalid else Refusal(refused.text))
         else:
             if refused.reason is Reason.SESSION_EXPIRED and call.session is self._session:
                 self._session = None

@@ -31,6 +31,7 @@ from txraft.client.silence import Patience
 from txraft.errors import ProtocolError
 from txraft.net.addresses import parse_address
 from txraft.typed.calls.wire import VERSION, Hello, encode
+from txraft.typed.model.numbering import rules_of_class
 
 
 def _absolute(directory: str | None) -> str | None:
@@ -112,7 +113,7 @@ class ClientProtocol:
         encrypts = settings.tls_dir is not None
         self._choice = ServerChoice(settings.servers, settings.cluster, rng, encrypts, settings.spread)
         self._rng = rng
-        self._hello = encode(Hello(VERSION, True, *settings.login, packs=True, scouts=True, withdraws=True))
+        self._hello = Hello(VERSION, True, *settings.login, packs=True, scouts=True, withdraws=True)
         self._connection: ServerConnection | None = None
         self._must_disconnect = False
         self._last_words = b""
@@ -257,8 +258,9 @@ class ClientProtocol:
     # -- from one connection to the next
 
     def _connect(self, address: str, now: float) -> tuple[str, int]:
+        self._hello.rules = rules_of_class(self.calls.numbering.machine)
         self._connection = ServerConnection(
-            address, now, self.calls, self._choice, self.patience, self._rng, self._hello
+            address, now, self.calls, self._choice, self.patience, self._rng, encode(self._hello)
         )
         return parse_address(address, None)
 

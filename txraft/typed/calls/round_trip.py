@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import reprlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal
 from typing import Any, TypeVar
@@ -73,7 +74,11 @@ def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
     Return triples of a path step such as `[0]`, the sent item and the arrived item. If the values can't be split,
     return None if they really differ, and no triples if they count as equal, as two NaNs do.
     """
-    if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
+    if (
+        isinstance(sent, list | tuple | deque)
+        and isinstance(arrived, list | tuple | deque)
+        and len(sent) == len(arrived)
+    ):
         return ((f"[{number}]", *pair) for number, pair in enumerate(zip(sent, arrived, strict=True)))
     if isinstance(sent, dict) and isinstance(arrived, dict) and len(sent) == len(arrived):
         # A TypedDict may reorder its keys, and any other dict may change them.
@@ -182,7 +187,7 @@ def _pairs(sent: Any, arrived: Any) -> Iterable[tuple[Any, Any]] | None:
         if sent.keys() == arrived.keys():
             return ((item, arrived[key]) for key, item in sent.items())
         return zip(sent.items(), arrived.items(), strict=True)
-    both = [each for each in (sent, arrived) if isinstance(each, list | tuple | set | frozenset)]
+    both = [each for each in (sent, arrived) if isinstance(each, list | tuple | set | frozenset | deque)]
     if len(both) < 2 or len(sent) != len(arrived):
         return None
     return zip(*(map(sorted_items, both) if any(isinstance(it, set | frozenset) for it in both) else both), strict=True)

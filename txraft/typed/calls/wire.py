@@ -64,6 +64,8 @@ class Hello(_Message, tag=0):
     :ivar packs: the client understands `Costs`.
     :ivar scouts: the client looks for another server by itself when it receives `Welcome.is_cut_off`.
     :ivar withdraws: the client sends `Forget` for each command that it abandons, so the server may queue its requests.
+    :ivar rules: the ids of the constraints and validators that the client runs; the server runs all others. None before
+        release 0.16. See `txraft.typed.calls.receiving`.
     """
 
     version: int
@@ -73,6 +75,7 @@ class Hello(_Message, tag=0):
     packs: bool = False
     scouts: bool = False
     withdraws: bool = False
+    rules: frozenset[int] | None = None
 
 
 class Open(_Message, tag=1):
@@ -266,12 +269,17 @@ class Reason(IntEnum):
 
 
 class Refused(_Message, tag=3):
-    """The error reply to a request. `reason` tells the client whether to retry, and `text` explains it to people."""
+    """
+    The error reply to a request. `reason` tells the client whether to retry, and `text` explains it to people.
+
+    :ivar invalid: the arguments of a `ValidationError`, if that is the cause. Releases before 0.16 ignore them.
+    """
 
     id: int
     reason: Reason
     text: str
     leader: str = ""
+    invalid: tuple[str, str, str] | None = None
 
 
 class Unchanged(_Message, tag=4):

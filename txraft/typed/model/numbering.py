@@ -35,11 +35,13 @@ from typing import Any
 import msgspec
 
 from txraft.typed.calls.methods import name_of_call
+from txraft.typed.calls.receiving import announced_rules
 from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.model.parts import Part, layout_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.meanings import Meanings, fields_in, meanings_of, moves, paired, renamed_fields
+from txraft.typed.values.rules import may_have_rules
 from txraft.util.signals import result_or
 
 SUSPECT = -1
@@ -115,6 +117,11 @@ def _result_fields(machine: Any) -> dict[str, Meanings]:
         return result_or({}, lambda: fields_in(typing.get_type_hints(method).get("return", Any)))
 
     return {name: found for name, method in _methods_of(machine).items() if (found := fields_of(method))}
+
+
+def rules_of_class(machine: Any) -> frozenset[int]:
+    """Return the ids of the constraints and validators that a client with this class runs. None stands for no class."""
+    return announced_rules(_methods_of(machine).values() if may_have_rules() else ())
 
 
 def compared_methods(machine: Any) -> list[str]:

@@ -11,6 +11,9 @@ from typing import Any, TypeVar
 Arguments = Mapping[Any, Any]
 """Maps each type variable of one class to its type argument."""
 
+WRAPPERS = typing.Annotated, typing.Final, typing.Required, typing.NotRequired
+"""The forms whose values are those of their first argument."""
+
 
 def class_of(kind: Any) -> Any:
     """Strip type arguments and `Annotated` from a type: `Jobs[str]` gives `Jobs`. A plain class is unchanged."""
@@ -38,3 +41,22 @@ def substitute(kind: Any, arguments: Arguments) -> Any:
         return arguments.get(kind, kind)
     variables = getattr(kind, "__parameters__", ()) if typing.get_origin(kind) else ()
     return kind[tuple(arguments.get(each, each) for each in variables)] if variables and arguments else kind
+
+
+def aliased(kind: Any) -> Any:
+    """Return what a `NewType`, a `type` statement or a bound type variable stands for. None for other types."""
+    origin = typing.get_origin(kind) or kind
+    if isinstance(origin, TypeVar):
+        return None if isinstance(origin.__bound__, typing.ForwardRef) else origin.__bound__
+    if isinstance(origin, typing.NewType):
+        return origin.__supertype__
+    if type(origin).__name__ != "TypeAliasType" or origin.__module__ == "pydantic.types":
+        return None
+    return substitute(origin.__value__, dict(zip(origin.__type_params__, typing.get_args(kind), strict=False)))
+
+
+def resolved(kind: Any) -> Any:
+    """Strip aliases and wrappers such as `Annotated` and `Final` from the top of an annotation."""
+    if typing.get_origin(kind) in WRAPPERS:
+        return resolved(typing.get_args(kind)[0])
+    return kind if (meaning := aliased(kind)) is None else resolved(meaning)

@@ -6,13 +6,18 @@ It never imports pydantic. An object is rebuilt without pydantic's validation, s
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import ipaddress
 import sys
 from collections.abc import Callable
+from operator import methodcaller
 from typing import Any, NamedTuple
 
 ADDRESSES = tuple(getattr(ipaddress, f"IPv{n}{it}") for n in (4, 6) for it in ("Address", "Network", "Interface"))
+
+SECRET = "txraft_secret"
+"""A secret is sent as a map with only this key, so that a tool can hide it in a log entry without knowing the class."""
 
 
 class Text(NamedTuple):
@@ -40,7 +45,7 @@ def text_of(kind: Any) -> Text | None:
         return None
     name = f"pydantic.{kind.__name__}"
     if kind.__name__ in ("SecretStr", "SecretBytes"):
-        return Text(name, str if kind.__name__ == "SecretStr" else bytes, kind.get_secret_value, kind, True)  # type: ignore[attr-defined]
+        return Text(name, str if kind.__name__ == "SecretStr" else bytes, methodcaller("get_secret_value"), kind, True)
     if any(base.__name__ in ("_BaseUrl", "_BaseMultiHostUrl") for base in kind.__mro__[1:]):
         return Text(name, str, str, functools.partial(_url, kind))
     return None
@@ -58,5 +63,10 @@ def text_named(name: str) -> Text | None:
 
 def _url(kind: Any, text: str) -> object:
     core, url = sys.modules["pydantic_core"], object.__new__(kind)
-    url._url = (core.MultiHostUrl if hasattr(kind, "hosts") else core.Url)(text)
+    parse = core.MultiHostUrl if hasattr(kind, "hosts") else core.Url
+    url._url = parse(text)
+    if str(url._url) != text:
+        # Only pydantic 2.12 and later have this option, and can produce a URL without a path.
+        with contextlib.suppress(TypeError):
+            url._url = parse(text, preserve_empty_path=True)
     return url

@@ -1,0 +1,220 @@
+"""
+Prepares the values that msgspec can't encode, or would encode incompletely. `stand_ins` does the reverse.
+
+`opened` needs only the value. `opener_for` follows an annotation, which is faster, and necessary for a `deque`: it
+keeps its `maxlen` only where the receiver expects a `deque`.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import typing
+from collections import deque
+from collections.abc import Callable, Mapping, MappingView, Sequence, Set
+from typing import Any, Literal
+
+import msgspec
+from msgspec import UNSET
+
+from txraft.typed.values import forms
+from txraft.typed.values.generics import class_of, resolved
+from txraft.typed.values.models import EXTRA_FIELDS, HIDDEN_FIELDS, UNSET_FIELDS, type_behind, unset_fields
+from txraft.typed.values.objects import is_sorted
+from txraft.typed.values.records import RECORD, ROW, family_of, field_types
+from txraft.typed.values.texts import SECRET, text_of
+from txraft.util.fields import is_model, names_of
+
+Step = Callable[[Any], Any]
+
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes})
+_SEQUENCES = list, tuple, set, frozenset
+
+_family_of = functools.cache(family_of)
+_is_model = functools.cache(is_model)
+
+
+def opened(value: Any, make_set: Step = frozenset, scalar: Step | None = None, is_wide: bool = True) -> Any:
+    """
+    Prepare a value so that msgspec encodes all its fields, including the private attrs fields that it would drop.
+
+    :param scalar: converts each leaf value that isn't of a basic type, such as a date. Deques stay deques then.
+    :param is_wide: if False, leave alone what release 0.15 couldn't encode, since old outcomes contain that error.
+    """
+
+    def inner(item: Any) -> Any:
+        kind: Any = type(item)
+        if kind in _PLAIN:
+            return item
+        if _family_of(kind) == RECORD:
+            return _open_record(item, {}, inner) if is_wide or not _is_model(kind) else item
+        if isinstance(item, dict):
+            return {inner(key): inner(each) for key, each in item.items()}
+        if isinstance(item, list | tuple):
+            return tuple(map(inner, item))
+        if isinstance(item, set | frozenset):
+            return make_set(map(inner, item))
+        if is_wide and (isinstance(item, deque | MappingView) or is_sorted(kind)):
+            return deque(map(inner, item), item.maxlen) if scalar and kind is deque else tuple(map(inner, item))
+        if is_wide and (text := text_of(kind)):
+            return _carrier(SECRET)(text.to_plain(item)) if text.is_secret else text.to_plain(item)
+        return item if scalar is None else scalar(item)
+
+    return value if type(value) in _PLAIN else inner(value)
+
+
+def _open_record(record: Any, steps: Mapping[str, Step | None], default: Step) -> Any:
+    """Prepare any record. `steps` prepares its fields by name, and `default` the others."""
+    fields = {}
+    for name in names_of(record.__class__).values():
+        if (item := getattr(record, name, UNSET)) is not UNSET:
+            fields[name] = item if type(item) in _PLAIN else (steps.get(name) or default)(item)
+    if isinstance(record, msgspec.Struct):
+        record = copy.copy(record)
+        for name, item in fields.items():
+            msgspec.structs.force_setattr(record, name, item)
+        return record
+    if _is_model(type(record)):
+        if unset := unset_fields(record):
+            fields[UNSET_FIELDS] = unset
+        if extra := record.__pydantic_extra__:
+            fields[EXTRA_FIELDS] = default(extra)
+    return _carrier(*fields)(*fields.values())
+
+
+@functools.cache
+def _carrier(*names: str) -> type:
+    """Return a dataclass with these fields. Its objects encode like dicts, but are hashable, so they can be keys."""
+    return dataclasses.make_dataclass("Record", names, eq=False)
+
+
+def opener_for(kind: Any) -> Step:
+    """Return a function that prepares the values of a type. It passes whatever doesn't fit the type to `opened`."""
+    return _Compiler().compile(kind) or opened
+
+
+class _Compiler:
+    """Builds the function for one annotation. None stands for a scalar type, which msgspec encodes itself."""
+
+    def __init__(self) -> None:
+        self._classes: list[tuple[Any, Step]] = []
+
+    def compile(self, annotation: Any) -> Step | None:
+        kind = resolved(annotation)
+        kind = type_behind(kind) or kind
+        origin, arguments = class_of(kind), typing.get_args(kind)
+        if origin is Literal or kind is None:
+            return None
+        if forms.members_of(kind):
+            return self._union([*map(resolved, forms.alternatives_in(kind))])
+        if kind is Any or not isinstance(origin, type) or text_of(origin):
+            return opened
+        if _family_of(origin) in (RECORD, ROW) or hasattr(origin, "__total__"):
+            return next((step for other, step in self._classes if other == kind), None) or self._class(kind)
+        if not issubclass(origin, Mapping | Set | Sequence) or issubclass(origin, str | bytes | bytearray | memoryview):
+            return opened if arguments else None
+        inner = [self.compile(each) for each in arguments if each is not ...]
+        if origin is tuple and arguments and ... not in arguments:
+            return _row_opener(inner)
+        first, second, *_ = *inner, opened, opened
+        if issubclass(origin, Mapping):
+            return _dict_opener(first, second)
+        return _deque_opener(first) if origin is deque else _sequence_opener(first)
+
+    def _union(self, members: list[Any]) -> Step | None:
+        steps = {class_of(each): self.compile(each) for each in members}
+        if not (needed := [*filter(None, steps.values())]):
+            return None
+        if len(needed) == 1:
+            return needed[0]
+
+        def open_union(value: Any) -> Any:
+            own = (steps[base] for base in type(value).__mro__ if base in steps)
+            return (steps.get(type(value)) or next(own, None) or opened)(value)
+
+        return open_union
+
+    def _class(self, annotation: Any) -> Step:
+        """Return the function for a record, a named tuple or a typed dict. A caller may pass each as its form."""
+        kind, steps = class_of(annotation), dict[str, Step | None]()
+
+        def open_any(value: Any) -> Any:
+            if _family_of(type(value)) == RECORD:
+                return _open_record(value, steps, opened)
+            if isinstance(value, dict):
+                return {key: (steps.get(key) or opened)(item) for key, item in value.items()}
+            return _row_opener([*steps.values()])(value) if _family_of(kind) == ROW else opened(value)
+
+        needed: list[tuple[int, Step]] = []
+        step = _model_opener(kind, needed, open_any) if _is_model(kind) else open_any
+        # Register the function before compiling the fields, because a class may contain itself.
+        self._classes.append((annotation, step))
+        steps |= {name: self.compile(each) for name, each in field_types(annotation).items()}
+        needed += ((place, each) for place, each in enumerate(steps.values()) if each)
+        return step
+
+
+def _model_opener(kind: Any, needed: list[tuple[int, Step]], otherwise: Step) -> Step:
+    """Return the fast path for the direct instances of a model. `needed` has the fields to prepare, by position."""
+    names = [*names_of(kind)]
+    hidden: Any = [(name, Any, UNSET) for name in HIDDEN_FIELDS]
+    carrier = msgspec.defstruct("Record", [*names, *hidden], eq=False)
+
+    def open_model(model: Any) -> Any:
+        if type(model) is not kind or model.__pydantic_extra__ or [*(fields := model.__dict__)] != names:
+            return otherwise(model)
+        values, given = [*fields.values()], model.__pydantic_fields_set__
+        for place, step in needed:
+            if type(item := values[place]) not in _PLAIN:
+                values[place] = step(item)
+        if len(given) < len(names):
+            values.append([name for name in names if name not in given])
+        return carrier(*values)
+
+    return open_model
+
+
+def _sequence_opener(of_item: Step | None) -> Step:
+    def open_sequence(value: Any) -> Any:
+        if type(value) not in _SEQUENCES:
+            return opened(value)
+        return value if of_item is None else type(value)(map(of_item, value))
+
+    return open_sequence
+
+
+def _deque_opener(of_item: Step | None) -> Step:
+    open_sequence = _sequence_opener(of_item)
+
+    def open_deque(value: Any) -> Any:
+        if not isinstance(value, deque):
+            return open_sequence(value)
+        items = open_sequence([*value])
+        return items if value.maxlen is None else forms.Bounded(items, value.maxlen)
+
+    return open_deque
+
+
+def _dict_opener(of_key: Step | None, of_value: Step | None) -> Step:
+    def open_dict(value: Any) -> Any:
+        if not isinstance(value, dict):
+            return opened(value)
+        if type(value) is dict and not (of_key or of_value):
+            return value
+        # msgspec would ignore the order of an `OrderedDict` or a `SortedDict`.
+        keys, items = value.keys(), value.values()
+        return dict(
+            zip(map(of_key, keys) if of_key else keys, map(of_value, items) if of_value else items, strict=True)
+        )
+
+    return open_dict
+
+
+def _row_opener(steps: list[Step | None]) -> Step:
+    def open_row(value: Any) -> Any:
+        if not isinstance(value, list | tuple) or len(value) != len(steps):
+            return opened(value)
+        return tuple(step(item) if step else item for step, item in zip(steps, value, strict=True))
+
+    return open_row
