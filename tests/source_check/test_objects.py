@@ -219,6 +219,9 @@ STORING = {
     ),
     "what __getstate__ drops": plain("self.extra = None", "self.extra = lambda: 1", members=DROPPING),
     "what __getstate__ keeps": plain("self.extra = None", "self.other = lambda: 1" + HERE, members=DROPPING),
+    "what __getstate__ converts": plain(
+        "pass", "self.by = defaultdict(lambda: 0)", members="def __getstate__(self):\n    return {'by': dict(self.by)}"
+    ),
     "a lock": plain("pass", "self.lock = threading.Lock()"),
     "a setter that converts": plain(
         "pass", "self.items = iter([1])", members="def __setattr__(self, name, it):\n    vars(self)[name] = list(it)"
@@ -265,6 +268,12 @@ OBJECTS = {
     ),
     "a query's private cache": plain("self._sum = None", "self._sum = 1" + HERE, "__getstate__", kind="query"),
     "a cache that __getstate__ drops": plain("self.extra = {}", "self.extra[name] = 1", members=DROPPING, kind="query"),
+    "a list that __getstate__ reads through a method": plain(
+        "self.all = []",
+        "self.all.append(1)" + HERE,
+        members="def __getstate__(self):\n    return {'all': self.items()}\ndef items(self):\n    return self.all",
+        kind="query",
+    ),
     "a query that reads an LRU cache": plain(
         "self.data = OrderedDict()", "return self[name]", members=LRU.format(HERE), kind="query"
     ),

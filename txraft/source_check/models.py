@@ -25,7 +25,7 @@ from txraft.source_check.values import (
     container,
     without,
 )
-from txraft.util.fields import Field, is_model, is_record, is_validated
+from txraft.util.fields import Field, is_model, is_record, is_validated, post_init_name
 
 if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
@@ -64,7 +64,7 @@ def finish(frame: Frame, instance: Value) -> None:
     assert instance.fields is not None
     for name, info in getattr(kind, "__private_attributes__", {}).items():
         instance.fields[name] = _default(frame, instance, name, info)
-    if (method := frame.attribute(instance, "model_post_init" if is_model(kind) else "__post_init__")).callees:
+    if (method := frame.attribute(instance, "model_post_init" if is_model(kind) else post_init_name(kind))).callees:
         frame.call(method, Arguments(None, [], {}, is_partial=True), is_repeated=True)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import inspect
 import re
 import types
 from collections import abc
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
 
 _MAX_DEPTH = 5
+_COPIES = re.compile(r"__dict__|vars\(|\.__getstate__").search
 _CANT = "which no snapshot can hold"
 FUNCTION = f"a function, {_CANT}; store a name, and look up the function in a constant dict"
 METHOD = f"a bound method, {_CANT}; store its object, and call the method on that"
@@ -90,26 +92,45 @@ def flaws_in(project: Project, value: Value, depth: int = _MAX_DEPTH) -> Iterato
 
 
 def must_be_storable(project: Project, kind: Any, name: str) -> bool:
-    """Return False if a snapshot may leave out an attribute, because the class recreates it."""
+    """Return False if a snapshot may leave out an attribute or convert it, because the class recreates it."""
     if is_record(kind):
         recreates = post_init_of(kind) or hasattr(kind, "model_post_init")
         return not recreates or any(each.name == name for each in fields_of(kind))
-    return is_saved(project, kind, name)
+    getter = _method_of(project, kind, "__getstate__")
+    return getter is None or _is_copied(getter, name)
 
 
-def is_saved(project: Project, kind: Any, name: str) -> bool:
+def is_saved(project: Project, kind: type, name: str) -> bool:
     """Return False if a plain class has a `__getstate__` that may leave out an attribute."""
-    getter = getattr(kind, "__getstate__", None)
-    if is_record(kind) or not hasattr(getter, "__code__") or (function := project.function(getter)) is None:  # type: ignore[arg-type]
+    getter = _method_of(project, kind, "__getstate__")
+    if getter is None or _is_copied(getter, name):
         return True
-    return _is_returned(function, re.sub(r"^_\w+?__", "__", name))
+    names = ["__getstate__"]
+    for method in filter(None, (_method_of(project, kind, each) for each in names)):
+        names += {*_read_by(method)} - {*names}
+    return _unmangled(name) in names
 
 
-def _is_returned(getter: Function, name: str) -> bool:
-    nodes = [*ast.walk(getter.node)]
-    attributes = {each.attr for each in nodes if isinstance(each, ast.Attribute)}
-    if not re.search(r"__dict__|vars\(|\.__getstate__", getter.text):
-        return name in attributes
-    # The method starts from all attributes. It removes those that it names, or any at all if it has a loop.
-    has_loop = any(isinstance(each, ast.For | ast.comprehension) for each in nodes)
-    return not has_loop and not re.search(rf"{name}\b", getter.text)
+def _method_of(project: Project, kind: type, name: str) -> Function | None:
+    member = inspect.getattr_static(kind, name, None)
+    return project.function(member) if type(member) is types.FunctionType else None
+
+
+def _is_copied(getter: Function, name: str) -> bool:
+    """Return whether a `__getstate__` starts from all attributes, and neither names this one nor has a filter."""
+    has_loop = any(isinstance(each, ast.For | ast.comprehension) for each in ast.walk(getter.node))
+    return bool(_COPIES(getter.text)) and not has_loop and not re.search(rf"{_unmangled(name)}\b", getter.text)
+
+
+def _read_by(method: Function) -> Iterator[str]:
+    """Yield the members of `self` that a method reads."""
+    for node in ast.walk(method.node):
+        match node:
+            case ast.Attribute(ast.Name("self"), name, ast.Load()):
+                yield name
+            case ast.Call(ast.Name("list" | "tuple" | "sorted"), [ast.Name("self")]):
+                yield "__iter__"
+
+
+def _unmangled(name: str) -> str:
+    return re.sub(r"^_\w+?__", "__", name)
