@@ -46,7 +46,7 @@ class Level:
 
 
 class Side:
-    """The price levels of the buyers or of the sellers. A subclass defines `rank`, which is lowest for the best price."""
+    """The price levels of the buyers or the sellers. A subclass defines `rank`, which is lowest for the best price."""
 
     def __init__(self):
         self.levels = SortedDict()
@@ -107,7 +107,9 @@ class Book:
         return order.id, trades
 
     def cancel(self, id):
-        """Remove a waiting order, and return its remaining quantity. Raise `KeyError` if it isn't waiting."""
+        """Remove a waiting order, and return its remaining quantity."""
+        if id not in self.waiting:
+            raise ValueError(f"order {id} is not waiting")
         order = self.waiting.pop(id)
         order.level.side.remove(order)
         return order.remaining
