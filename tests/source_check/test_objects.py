@@ -79,6 +79,11 @@ MODELS = {
     "a passed field": model(ID, "self.items.append(Item(name=name, id=uuid.UUID(int=amount)))"),
     "a field passed by its alias": model(ALIASED, "self.items.append(Item(name=name, ID=uuid.UUID(int=amount)))"),
     "an unused field": model(ID, "self.names.append(Item(name=name).name)"),
+    "a field that a helper supplies": model(
+        ID,
+        "one, two = {'name': name}, {'name': name}\nfill(one)\nfill(two)\nself.items += Item(**one), Item(**two)",
+        top="def fill(data):\n    data['id'] = uuid.UUID(int=1)",
+    ),
     "unknown keywords": model(ID, "self.items.append(Item(**self.any))"),
     "an argument's factory": model(ID, "self.items.append(item)", more=", item: Item"),
     "an argument's validators": model(
@@ -192,6 +197,11 @@ STORING = {
             *("SortedList(each for each in self.names)", "next(iter(self.names))", "[*self.any.keys()]"),
         )
     },
+    "a subclass of dict": case("self.any[name] = Row()" + HERE, "subclass of dict", "class Row(dict): pass"),
+    "a TypedDict": case("self.any[name] = Row(a=1)", top="import typing\nRow = typing.TypedDict('Row', {'a': int})"),
+    "__reduce__": case("self.any[name] = Row()" + HERE, "__getstate__", "class Row:\n    def __reduce__(self): pass"),
+    "a factory that is removed": case("by = defaultdict(lambda: 0)\nby.default_factory = None\nself.any[name] = by"),
+    "a library's dict": case("self.any[name] = SortedDict(errno.errorcode)", top="import errno"),
     "an assigned slice": case("self.names[:] = (each for each in self.names if each)"),
     "an extension": case("self.names.extend(map(str, range(3)))\nself.names += filter(None, [name])"),
     "a value that may have been called": case("it = lambda: 1\nif callable(it):\n    it = it()\nself.any[name] = it"),

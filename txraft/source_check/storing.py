@@ -8,6 +8,7 @@ list of a generator's items has none. If a value may also be a different one, it
 from __future__ import annotations
 
 import ast
+import enum
 import functools
 import inspect
 import re
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
 
 _MAX_DEPTH = 5
+_BUILT_IN = dict, list, set, frozenset, tuple, int, float, str, bytes
 _COPIES = re.compile(r"__dict__|vars\(|\.__getstate__").search
 _CANT = "which no snapshot can hold"
 FUNCTION = f"a function, {_CANT}; store a name, and look up the function in a constant dict"
@@ -64,14 +66,31 @@ def intercepts(kind: Any, member: object) -> bool:
     return is_descriptor or (type(setter) is types.FunctionType and not hasattr(kind, "wake_at"))
 
 
-def flaw_of_call(name: str, call: Arguments) -> str:
+def flaw_of_call(frame: Frame, name: str, call: Arguments) -> str:
     """Return why the result of a library's function or class must not be stored, or ""."""
     if name == "collections.defaultdict":
-        return _FACTORY if call.first.flaw else ""
+        return _FACTORY if _is_function(call.first) and not frame.has_text(".default_factory =") else ""
     if name.startswith("sortedcontainers."):
         keys = [call.first] if name.endswith("Dict") else [*call.arguments[1:], call.keywords.get("key", Value())]
-        return _KEY if any(each.flaw.text in (FUNCTION, METHOD) if each.flaw else each.name for each in keys) else ""
+        return _KEY if any(_is_function(it) or it.name.startswith(("builtins.", "operator.")) for it in keys) else ""
     return _flaw_of_name(name)
+
+
+def flaw_of_class(kind: type) -> str:
+    """Return why the objects of one of the user's classes must not be stored, or ""."""
+    is_special = is_record(kind) or issubclass(kind, enum.Enum) or hasattr(kind, "_fields")
+    # A `TypedDict`, which has `__total__`, returns a plain dict, and a `__new__` may return anything.
+    if is_special or hasattr(kind, "__total__") or type(kind.__new__) is types.FunctionType:
+        return ""
+    if base := next((each for each in kind.__mro__ if each in _BUILT_IN), None):
+        return f"a subclass of {base.__name__}, {_CANT}; let {kind.__name__} hold the {base.__name__} in an attribute"
+    if type(kind.__reduce__) is types.FunctionType:
+        return f"a {kind.__name__}, {_CANT}; replace its __reduce__ with __getstate__ and __setstate__"
+    return ""
+
+
+def _is_function(value: Value) -> bool:
+    return value.flaw is not None and value.flaw.text in (FUNCTION, METHOD)
 
 
 @functools.lru_cache(4096)
