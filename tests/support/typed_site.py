@@ -30,7 +30,7 @@ class Site:
         self.admin = Admin(self.cluster, self.node)
         monkeypatch.setattr(connection, "run", self._run)
 
-    def _run(self, options, work):
+    def _run(self, options, work, screen=None):
         screen, target = Screen(self.out, self.err, options.json), connection.Target(tuple(self.addresses))
         return connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10)
 

@@ -14,6 +14,7 @@ from tests.support.json_calls import Cat, Colour, Dog, Point, Row, Square, echo_
 from tests.support.simulated_api import serving
 from txraft import Machine, command
 from txraft.typed.calls.methods import decode_outcome, encode_call
+from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import MethodRaised, WrongArguments, arguments_from_body
 from txraft.typed.json.json_values import dumps, loads
 from txraft.typed.lint.type_warnings import surprises
@@ -23,7 +24,9 @@ T = TypeVar("T")
 
 
 def echo(kind, text):
-    return json.loads(run(echo_of(kind), "echo", arguments_from_body(f'{{"value": {text}}}'.encode())))
+    replica = echo_of(kind)
+    arguments = arguments_from_body(describe_machine(replica).method("echo"), f'{{"value": {text}}}'.encode())
+    return json.loads(run(replica, "echo", arguments))
 
 
 def refusal(kind, text):

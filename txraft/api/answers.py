@@ -15,9 +15,8 @@ from txraft.api.problems import Kind, Problem
 from txraft.frontend import User
 from txraft.frontend.admission import Charge
 from txraft.frontend.host import PortWaiter
-from txraft.typed.calls.methods import decode_outcome, unmarked
 from txraft.typed.json.description import MethodInfo
-from txraft.typed.json.json_calls import result_as_json
+from txraft.typed.json.json_calls import result_as_json, result_in
 from txraft.typed.json.json_values import dumps, pieces
 from txraft.util.presence import Presence, with_presence
 
@@ -103,11 +102,12 @@ class Answer(PortWaiter):
 def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
     """Like `result_as_json`, with the same exceptions, but yield the JSON in pieces."""
     try:
-        result = decode_outcome(method.function, unmarked(outcome))
+        result = result_in(method, outcome)
+        yield from pieces(result, for_caller=True) if len(outcome) > SPLIT_BYTES else [dumps(result, for_caller=True)]
     except Exception:
-        yield result_as_json(method, outcome)
-    else:
-        yield from pieces(result) if len(outcome) > SPLIT_BYTES else [dumps(result)]
+        # This fails in the same way, but raises the exception that the caller should get.
+        result_as_json(method, outcome)
+        raise
 
 
 class Watch(Answer):

@@ -49,7 +49,7 @@ def arguments_of(exchange: BaseExchange, method: MethodInfo, query: bytes) -> An
     if exchange.method == b"POST":
         if query:
             raise Problem(Kind.BAD_REQUEST, "POST takes its arguments as a JSON object in the body, not in the URL")
-        arguments = _from_body(exchange) if exchange.body else {}
+        arguments = _from_body(exchange, method) if exchange.body else {}
     elif exchange.body:
         raise Problem(Kind.BAD_REQUEST, "GET takes its arguments in the URL; use POST for a body")
     else:
@@ -92,7 +92,7 @@ def _is_json_array(text: str, kind: kinds.Type) -> bool:
     return (text.startswith("[") and text.endswith("]")) or (text == "null" and fits(None, kind))
 
 
-def _from_body(exchange: BaseExchange) -> Any:
+def _from_body(exchange: BaseExchange, method: MethodInfo) -> Any:
     media_type, body = exchange.header(b"Content-Type") or b"", exchange.body
     # Requiring this content type prevents cross-site requests, because an HTML form can't send it.
     if media_type != b"application/json" and media_type.partition(b";")[0].strip().lower() != b"application/json":
@@ -102,7 +102,7 @@ def _from_body(exchange: BaseExchange) -> Any:
     if len(body) > MAX_VALUES and _count_roughly(body) > 2 * MAX_VALUES:
         raise _too_many("the body")
     try:
-        return arguments_from_body(body)
+        return arguments_from_body(method, body)
     except ValueError as error:
         raise Problem(Kind.BAD_REQUEST, f"the body isn't JSON: {error}") from None
 

@@ -29,7 +29,7 @@ from txraft.frontend.admission import COMMANDS, QUERIES, Charge, Late, Line, adm
 from txraft.net.origins import is_our_name, is_same_origin
 from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
 from txraft.typed.json.identities import identity_of_values
-from txraft.typed.json.json_calls import WrongArguments, call_from_values, values_from_json
+from txraft.typed.json.json_calls import InvalidArgument, WrongArguments, call_from_values, values_from_json
 from txraft.typed.json.json_values import dumps
 from txraft.typed.model.parts import layout_of
 from txraft.typed.state_machine import TypedStateMachine
@@ -332,11 +332,14 @@ class Api:
         A migration may have changed the method since the command ran. The ordinary error (`misfit`) would tell the
         client to correct its request, which would run the command twice. This server has applied the entry that
         switched to the new class, so it knows every idempotency key used with the earlier class.
+
+        A validator may also reject what it has accepted before, after a deployment or because a date has passed.
         """
-        if exchange.method == b"POST" and user.may_write and self._machine.switching.switched_index:
+        may_have_changed = self._machine.switching.switched_index or isinstance(misfit, InvalidArgument)
+        if exchange.method == b"POST" and user.may_write and may_have_changed:
             key = key_of(exchange)
             if key is not None and self._host.has_key(user.name, key):
-                why = "a command with this key was executed, but this request doesn't match the migrated class"
+                why = "a command with this key was executed, but this request doesn't match the current class"
                 raise Problem(Kind.ANSWER_NOT_KEPT, f"{why}: {misfit}")
 
 

@@ -168,7 +168,7 @@ class Application:
         try:
             found = describe_machine(replica).method(method)
             values = arguments_from_texts(found, texts.items(), positional, by_hand=True)
-            for name, value in [*arguments.items(), *map(_parsed, json_texts.items())]:
+            for name, value in [*arguments.items(), *(_parsed(found, *each) for each in json_texts.items())]:
                 if name in values:
                     raise BadArgument(f"{quoted(name)} is given twice", name)
                 values[name] = value
@@ -365,13 +365,12 @@ def _limit(values: int) -> Spend:
     return spend
 
 
-def _parsed(argument: tuple[str, str]) -> tuple[str, Any]:
+def _parsed(method: MethodInfo, name: str, text: str) -> tuple[str, Any]:
     from txraft.typed.json.json_values import loads, printable
     from txraft.util.duplicates import DuplicateName
 
-    name, text = argument
     try:
-        return name, loads(text.removeprefix("\ufeff"))
+        return name, loads(text.removeprefix("\ufeff"), lambda: not method.has_secrets)
     except DuplicateName as error:
         raise BadArgument(f"{printable(name[:80])}{error}", name) from None
     except ValueError as error:

@@ -201,8 +201,16 @@ def _records(about: Answer, method: Answer) -> Iterator[str]:
                 waiting.append(record)
                 fields = record.get("properties", {})
                 texts = [each if each in record.get("required", ()) else f"{each} (optional)" for each in fields]
-                form = f"an object with {', '.join(texts)}" if fields else f"an {record['type']}"
+                form = f"an object with {', '.join(texts)}" if fields else _form_without_fields(record)
                 yield f"{name.removesuffix('-Input')} is {form}."
+
+
+def _form_without_fields(schema: Answer) -> str:
+    """Describe a row, or what else pydantic defines by name: an enum, or the value of a `RootModel`."""
+    if "enum" in schema:
+        return f"one of {', '.join(map(json.dumps, schema['enum']))}"
+    kind = schema.get("type", "value")
+    return f"{'an' if kind[0] in 'aio' else 'a'} {kind}"
 
 
 def _listing(about: Answer, methods: Sequence[Answer], part: str) -> Iterator[str]:

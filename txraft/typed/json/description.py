@@ -7,6 +7,7 @@ Describes a cluster's active commands and queries for callers without the class:
 from __future__ import annotations
 
 import difflib
+import functools
 import inspect
 import re
 import typing
@@ -19,6 +20,8 @@ from msgspec import inspect as kinds
 
 from txraft.typed.calls.methods import Parameter, signature_of, tags_of
 from txraft.typed.calls.narrowing import METHODS
+from txraft.typed.json.json_forms import holds_secret
+from txraft.typed.json.json_models import parser_of
 from txraft.typed.json.json_values import dumps, printable, readable
 from txraft.typed.model.parts import LEADER, Part, layout_of
 from txraft.typed.state_machine import TypedStateMachine
@@ -53,6 +56,11 @@ class ParameterInfo:
         """The type as it would be written in source code, such as `list[Item] | None`."""
         return type_text(self.annotation)
 
+    @functools.cached_property
+    def parser(self) -> Callable[[Any], Any] | None:
+        """The function with which pydantic reads the whole argument, or None; see `parser_of`."""
+        return parser_of(self.annotation, self.kind)
+
     def __str__(self) -> str:
         return f"{self.name}: {self.type_text}" + ("" if self.is_required else f" = {readable(dumps(self.default))}")
 
@@ -81,6 +89,11 @@ class MethodInfo:
     function: Callable[..., Any]
     older: bytes = b""
     mark: int = 0
+
+    @property
+    def has_secrets(self) -> bool:
+        """Whether an argument may contain a secret, so that no message may quote the request."""
+        return any(holds_secret(each.kind) for each in self.parameters)
 
     @property
     def summary(self) -> str:

@@ -20,7 +20,8 @@ import msgspec
 
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_values import is_scalar, scalar_to_json
-from txraft.util.fields import fields_of
+from txraft.typed.values.texts import text_of
+from txraft.util.fields import fields_of, is_model
 
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
@@ -67,6 +68,8 @@ def _canonical(value: Any) -> Any:
         return _number(Decimal(value))
     if isinstance(value, dt.datetime) and value.utcoffset() is not None:
         return {"instant": scalar_to_json(value - dt.datetime(1970, 1, 1, tzinfo=dt.UTC))}
+    if (text := text_of(kind)) and text.is_secret:
+        return {"secret": _canonical(text.to_plain(value))}
     if is_scalar(value):
         return {"other": scalar_to_json(value)}
     if isinstance(value, list | tuple | deque):
@@ -76,6 +79,10 @@ def _canonical(value: Any) -> Any:
     if isinstance(value, Mapping):
         pairs = (_encode([_canonical(key), _canonical(item)]) for key, item in value.items())
         return {"dict": [*map(msgspec.Raw, sorted(pairs))]}
+    if is_model(kind):
+        # An explicit default differs from an omitted field, as in a PATCH. An omitted field may have a random default.
+        given = {name: item for name, item in value if name in value.__pydantic_fields_set__}
+        return {"model": [kind.__name__, _canonical(given)]}
     return {"record": _fields(value)}
 
 

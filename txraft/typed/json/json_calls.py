@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -13,7 +13,7 @@ from txraft.errors import CommandFailed
 from txraft.typed.calls.methods import (
     AS_JSON,
     decode_outcome,
-    encode_call,
+    encode_valid_call,
     error_in,
     error_parts,
     signature_of,
@@ -25,6 +25,7 @@ from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FROM_LEADER
 from txraft.typed.json.description import MethodInfo, ParameterInfo, quoted, suggestion
 from txraft.typed.json.json_mismatches import Mismatch, given_twice
+from txraft.typed.json.json_models import Invalid, validated, with_floats
 from txraft.typed.json.json_texts import from_text
 from txraft.typed.json.json_types import from_json
 from txraft.typed.json.json_values import dumps, loads, printable, readable
@@ -58,6 +59,10 @@ class WrongArguments(Exception):
         self.argument = argument
 
 
+class InvalidArgument(WrongArguments):
+    """pydantic has rejected an argument. The same argument may have been valid earlier, as a date in the future was."""
+
+
 class MethodRaised(Exception):
     """
     The command or query ran and raised an exception.
@@ -82,7 +87,7 @@ class WrongResult(Exception):
     """The command or query has run, but its result doesn't have the annotated type. That is a bug in the class."""
 
 
-def arguments_from_body(body: bytes) -> Any:
+def arguments_from_body(method: MethodInfo, body: bytes) -> Any:
     """
     Parse a JSON request body into the arguments for `call_from_json`.
 
@@ -90,7 +95,7 @@ def arguments_from_body(body: bytes) -> Any:
     :raises WrongArguments: a key appears twice with different values.
     """
     try:
-        return loads(body)
+        return loads(body, lambda: not method.has_secrets)
     except DuplicateName as error:
         name = printable(str(error.path[0])[:80])
         mismatch = given_twice(error.path[1:])
@@ -108,24 +113,34 @@ def call_from_json(method: MethodInfo, arguments: object) -> bytes:
 
 
 def values_from_json(method: MethodInfo, arguments: object) -> dict[str, Any]:
-    """Convert JSON arguments to the method's annotated types, by name. This is the first half of `call_from_json`."""
+    """Convert JSON arguments to the method's types, and validate them. This is the first half of `call_from_json`."""
     if not isinstance(arguments, dict):
         raise WrongArguments(f"the arguments must be a JSON object keyed by parameter name, for {method.signature}")
-    values = {}
+    values, validators = {}, signature_of(method.function).validators
     for name, value in arguments.items():
         parameter = _parameter(method, name)
         try:
-            values[name] = from_json(value, parameter.annotation, parameter.kind)
+            values[name] = _value_of(parameter, value, validators.get(name))
         except Mismatch as error:
-            raise WrongArguments(f"{name}{error.where}: {error}", name) from None
+            kind = InvalidArgument if isinstance(error, Invalid) else WrongArguments
+            raise kind(f"{name}{error.where}: {error}", name) from None
     for each in method.parameters:
         if each.is_required and each.name not in values:
             raise WrongArguments(f"{each.name} is missing, for {method.signature}", each.name)
     return values
 
 
+def _value_of(parameter: ParameterInfo, given: object, validate: Callable[[Any], Any] | None) -> Any:
+    if validate is None:
+        return from_json(given, parameter.annotation, parameter.kind)
+    if parameter.parser is not None:
+        return validated(parameter.parser, with_floats(given), parameter.kind)
+    value = from_json(given, parameter.annotation, parameter.kind)
+    return validated(validate, value, parameter.kind, skipped_steps=1)
+
+
 def call_from_values(method: MethodInfo, values: dict[str, Any]) -> bytes:
-    """Encode a method call from arguments that are already converted. This is the second half of `call_from_json`."""
+    """Encode a method call from arguments that are already valid. This is the second half of `call_from_json`."""
     call = _encode(method, values)
     # If the arguments don't fit the active version's types, send the call unchanged, so the servers report the error.
     return marked((method.older and narrow(method.function, call, method.older)) or call, method.mark)
@@ -142,7 +157,8 @@ def arguments_from_texts(
     """
     places = [each.name for each in method.parameters if not each.is_keyword]
     if len(positional) > len(places):
-        raise WrongArguments(f"{quoted(positional[len(places)])} is one argument too many, for {method.signature}")
+        surplus = "a text" if method.has_secrets else quoted(positional[len(places)])
+        raise WrongArguments(f"{surplus} is one argument too many, for {method.signature}")
     arguments = {}
     for name, text in [*zip(places, positional, strict=False), *named]:
         parameter = _parameter(method, name)
@@ -169,7 +185,7 @@ def _encode(method: MethodInfo, values: dict[str, Any]) -> bytes:
     args = tuple(values.get(each.name, each.default) for each in method.parameters[:count] if each.name not in keywords)
     kwargs = {name: values[name] for name in keywords if name in values}
     try:
-        return encode_call(method.function, args, kwargs)
+        return encode_valid_call(method.function, args, kwargs)
     except BaseException as error:
         # The method's `before_sending` check may raise anything. A check written for a script may even call `sys.exit`.
         why = str(error) if isinstance(error, TypeError | ValueError) else f"{type(error).__name__}: {error}"
@@ -189,11 +205,15 @@ def result_as_json(method: MethodInfo, outcome: bytes) -> bytes:
     if outcome[:1] == b"?":
         decode_outcome(method.function, outcome)
     try:
-        result = decode_outcome(method.function, unmarked(outcome), advice="")
+        return dumps(result_in(method, outcome), for_caller=True)
     except BaseException as error:
-        # Not only a `TypeError`: `__post_init__` of the result's class may raise anything.
+        # Not only a `TypeError`: a class's `__post_init__` or a model's serializer may raise anything.
         raise WrongResult(printable(str(error))) from None
-    return dumps(result)
+
+
+def result_in(method: MethodInfo, outcome: bytes) -> Any:
+    """Decode a call's result for `dumps`. This may raise any exception, which `result_as_json` explains."""
+    return decode_outcome(method.function, unmarked(outcome), advice="")
 
 
 def _described(method: MethodInfo, outcome: bytes) -> MethodRaised:

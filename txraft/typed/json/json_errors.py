@@ -21,6 +21,7 @@ from txraft.typed.calls.methods import STOPPING
 from txraft.typed.json.json_values import children_of, dumps
 from txraft.typed.values.encoding import PLAIN
 from txraft.typed.values.records import RECORD, family_of
+from txraft.typed.values.texts import text_of
 
 MAX_BYTES = 4096
 """
@@ -46,7 +47,7 @@ def attributes_as_json(error: BaseException) -> str:
     for name, value in [*vars(error).items()]:
         try:
             if name.isidentifier() and name[0] != "_" and type(value) not in PLAIN and _is_small(value):
-                size = len(name) + len(text := dumps(value)) + 4
+                size = len(name) + len(text := dumps(value, for_caller=True)) + 4
                 if size <= left:
                     found[name], left = msgspec.Raw(text), left - size
         except STOPPING:
@@ -72,7 +73,7 @@ def _is_small(whole: object) -> bool:
                 inner += [*value, *value.values()] if isinstance(value, Mapping) else value
             elif family_of(type(value)) == RECORD:
                 inner += children_of(value)[1]
-            elif not isinstance(value, _SCALARS):
+            elif not (isinstance(value, _SCALARS) or text_of(type(value))):
                 return False
             if len(inner) > left:
                 return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import enum
+import functools
 import math
 import re
 from decimal import Decimal
@@ -12,6 +13,11 @@ from typing import Any
 from msgspec import inspect as kinds
 
 from txraft.typed.json.json_values import MAX_DIGITS
+from txraft.typed.values.encoding import nodes_in
+from txraft.typed.values.forms import mark_of
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.texts import Text, text_of
+from txraft.util.fields import is_validated
 
 _LEAP_YEAR = "(?:[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:0[48]|[2468][048]|[13579][26])00)"
 _YEAR = "(?:[1-9][0-9]{3}|0[1-9][0-9]{2}|00[1-9][0-9]|000[1-9])"
@@ -40,6 +46,38 @@ def alternatives(kind: Any) -> list[Any]:
     while type(kind) is kinds.Metadata:
         kind = kind.type
     return [one for each in kind.types for one in alternatives(each)] if type(kind) is kinds.UnionType else [kind]
+
+
+def texts_of(kind: Any) -> list[Text]:
+    """Return the addresses, URLs and secrets among the members of a union, or the type itself if it is one."""
+    if type(kind) is kinds.UnionType:
+        return [text for each in kind.types for text in texts_of(each)]
+    if type(kind) is not kinds.Metadata:
+        return []
+    return [text] if (text := text_of(mark_of(kind))) else texts_of(kind.type)
+
+
+def holds_secret(kind: kinds.Type) -> bool:
+    """Return whether a type has a `SecretStr` or a `SecretBytes` at any depth, so no message may quote its values."""
+    return any(text.is_secret for each in nodes_in(kind) for text in texts_of(each))
+
+
+def model_of(kind: Any) -> Any:
+    """Return the pydantic model or dataclass that a type is, or None."""
+    return _as_model(kind.cls) if type(kind) in (kinds.StructType, kinds.DataclassType) else None
+
+
+@functools.cache
+def _as_model(annotation: Any) -> Any:
+    return cls if is_validated(cls := class_of(annotation)) else None
+
+
+def tag_keys_of(kind: Any) -> list[str]:
+    """Return the keys under which an argument may have the tag of a union's member. The first is the usual one."""
+    if (model := model_of(kind)) is None:
+        return [kind.tag_field]
+    alias = model.__pydantic_fields__[kind.tag_field].validation_alias
+    return [*(each for each in getattr(alias, "choices", [alias]) if isinstance(each, str)), kind.tag_field]
 
 
 def is_plain(kind: kinds.Type) -> bool:

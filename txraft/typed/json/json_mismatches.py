@@ -16,10 +16,12 @@ from txraft.typed.json.json_forms import (
     RECORDS,
     bytes_in,
     choices_of,
+    holds_secret,
     is_array,
     is_number,
     literal_in,
     readings_of,
+    tag_keys_of,
 )
 from txraft.typed.json.json_times import TIMES, why_no_time
 from txraft.typed.json.json_values import MAX_DIGITS, dumps, readable
@@ -81,6 +83,13 @@ def shown(value: object) -> str:
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
+def got(value: object, kind: kinds.Type) -> str:
+    """Like `shown`, for a value that doesn't match the type `kind`. It isn't quoted if it may be a secret."""
+    if (isinstance(value, str | Decimal) or is_number(value)) and holds_secret(kind):
+        return "a text" if isinstance(value, str) else "a number"
+    return shown(value)
+
+
 def expected(members: Iterable[Any]) -> str:
     """Describe the JSON that these types accept, for an error message, such as "an integer or null"."""
     return " or ".join(map(_form_of, members))
@@ -97,7 +106,7 @@ def _form_of(kind: Any) -> str:
         count = f"{kind.min_length or 0} {'or more' if kind.max_length is None else f'to {kind.max_length}'} "
         return f"{count if is_limited else ''}bytes in base64"
     if isinstance(kind, RECORDS):
-        tag = "" if getattr(kind, "tag", None) is None else f" with the {kind.tag_field} {shown(kind.tag)}"  # type: ignore[union-attr]
+        tag = "" if getattr(kind, "tag", None) is None else f" with the {tag_keys_of(kind)[0]} {shown(kind.tag)}"  # type: ignore[union-attr]
         return f"{'an array' if is_array(kind) else 'an object'}{tag} ({kind.cls.__name__})"
     return next((text for classes, text in _EXPECTED if isinstance(kind, classes)), "a value that JSON doesn't have")
 
@@ -108,7 +117,8 @@ def cause_of(value: Any, kind: Any, is_read: Callable[[object, Any], bool]) -> s
 
     :param is_read: returns whether a type accepts a value. It is used to try corrected spellings of `value`.
     """
-    if isinstance(value, dict) and (field := getattr(kind, "tag_field", None)) and not is_array(kind):
+    if isinstance(value, dict) and getattr(kind, "tag_field", None) and not is_array(kind):
+        field = tag_keys_of(kind)[0]
         return f"its {field} is {shown(value[field])}" if field in value else f"it has no member {shown(field)}"
     if isinstance(kind, kinds.TimeDeltaType) and is_number(value):
         return "a duration has at most 999,999,999 days"

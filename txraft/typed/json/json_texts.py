@@ -9,11 +9,12 @@ from msgspec import inspect as kinds
 from txraft.typed.json.json_forms import (
     NUMBER,
     alternatives,
+    holds_secret,
     is_plain,
     literal_in,
     readings_of,
 )
-from txraft.typed.json.json_mismatches import Mismatch, expected, given_twice, shown
+from txraft.typed.json.json_mismatches import Mismatch, expected, given_twice, got
 from txraft.typed.json.json_types import fits
 from txraft.typed.json.json_values import loads
 from txraft.util.duplicates import DuplicateName
@@ -31,14 +32,15 @@ def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
     members = [each for each in alternatives(kind) if not isinstance(each, kinds.NoneType)]
     if not is_plain(kind):
         try:
-            value = loads(text[1:] if text[:1] == "\ufeff" and not fits(text, kind) else text)
+            has_mark = text[:1] == "\ufeff" and not fits(text, kind)
+            value = loads(text[1:] if has_mark else text, lambda: not holds_secret(kind))
             if not by_hand or fits(value, kind) or not fits(text, kind):
                 return value
         except DuplicateName as error:
             raise given_twice(error.path) from None
         except ValueError as error:
             if not by_hand or not any(fits(each, kind) for each in _meanings(text, members)):
-                raise Mismatch(f"expected {expected(members)} as JSON, got {shown(text)}: {error}") from None
+                raise Mismatch(f"expected {expected(members)} as JSON, got {got(text, kind)}: {error}") from None
     if any(isinstance(each, kinds.StrType) for each in members) and len(members) == 1:
         return text
     meanings = _meanings(text, members) if by_hand else readings_of(text)

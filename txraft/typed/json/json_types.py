@@ -5,6 +5,8 @@ msgspec analyses the types, checks their constraints, and builds the values. Our
 where that would lose data or couldn't be described exactly by a schema. `_read` therefore first normalizes the JSON
 into the form that `msgspec.convert` accepts.
 
+The JSON of a pydantic model or dataclass isn't normalized, but left to pydantic; see `json_models`.
+
 The converter of an attrs field receives a value that already has the field's type. If the converter raises `TypeError`
 or `AttributeError`, as `date.fromisoformat` would, the value is used unconverted.
 """
@@ -12,6 +14,7 @@ or `AttributeError`, as `date.fromisoformat` would, the value is used unconverte
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -35,14 +38,20 @@ from txraft.typed.json.json_forms import (
     choices_of,
     is_array,
     is_number,
+    model_of,
     pattern_of,
+    tag_keys_of,
+    texts_of,
 )
-from txraft.typed.json.json_mismatches import Mismatch, Refused, as_step, cause_of, expected, given_twice, shown
+from txraft.typed.json.json_mismatches import Mismatch, Refused, as_step, cause_of, expected, given_twice, got, shown
+from txraft.typed.json.json_models import model_from_json
 from txraft.typed.json.json_times import as_rfc_3339
 from txraft.typed.json.json_values import dumps, loads, name_of, printable
-from txraft.typed.values.encoding import MAX_DEPTH
+from txraft.typed.values.encoding import MAX_DEPTH, nodes_in
+from txraft.typed.values.forms import mark_of
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.stand_ins import Source, convert, has_attrs
+from txraft.typed.values.stand_ins import MADE, Source, convert, has_attrs
+from txraft.typed.values.texts import SECRET, text_of
 from txraft.typed.values.types import is_inexact
 from txraft.util.duplicates import DuplicateName
 from txraft.util.real_time import dt
@@ -57,13 +66,13 @@ def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
     :param kind: the result of `msgspec.inspect.type_info` for the annotation.
     :raises Mismatch: the JSON doesn't match the type.
     """
-    return _made(convert, _read(value, kind, 1), annotation, Source.JSON)
+    return _made(convert, _read(value, kind, _BUILDING), annotation, Source.JSON)
 
 
 def fits(value: object, kind: kinds.Type) -> bool:
-    """Return whether a JSON value has the right shape for a type, ignoring constraints such as `ge=0`."""
+    """Return whether a JSON value has the right shape for a type, ignoring validators and constraints like `ge=0`."""
     try:
-        _read(value, kind, 1)
+        _read(value, kind, _PROBING)
     except Mismatch as error:
         return isinstance(error, Refused)
     return True
@@ -91,26 +100,45 @@ class _Fields(dict[str, Any]):
     __hash__ = object.__hash__  # type: ignore[assignment]
 
 
+class _Walk:
+    """
+    Where `_read` is in a value, and what for.
+
+    :ivar builds_models: False if only the shape matters. A validator must not run then, because it would run twice.
+    """
+
+    def __init__(self, builds_models: bool, depth: int = 1) -> None:
+        self.builds_models, self.depth = builds_models, depth
+
+    @functools.cached_property
+    def deeper(self) -> _Walk:
+        return _Walk(self.builds_models, self.depth + 1)
+
+
+_BUILDING, _PROBING = _Walk(builds_models=True), _Walk(builds_models=False)
+
+
 class _WrongJsonKind(Exception):
     """The JSON value is of the wrong kind for this type, but may match another member of a union."""
 
 
-def _read(value: Any, kind: kinds.Type, depth: int) -> Any:
-    if depth >= MAX_DEPTH and isinstance(value, list | dict):
+def _read(value: Any, kind: kinds.Type, walk: _Walk) -> Any:
+    if walk.depth >= MAX_DEPTH and isinstance(value, list | dict):
         raise Mismatch(f"it is nested in more than {MAX_DEPTH} levels")
     members = alternatives(kind)
     if len(members) > 1:
         exact = kinds.IntType if type(value) is int else kinds.FloatType
-        members.sort(key=lambda each: (not isinstance(each, exact), isinstance(each, _LAST)))
+        members.sort(key=lambda each: (not isinstance(each, exact), isinstance(each, _LAST), bool(model_of(each))))
     for each in members:
         try:
             if type(each) in _COMPOUND:
-                return _read_compound(value, each, depth + 1)
-            return _read_scalar(value, each)
+                return _read_compound(value, each, walk.deeper)
+            scalar = _read_scalar(value, each)
+            return scalar if each is kind or type(scalar) not in (str, bytes) else _read_text(scalar, kind)
         except _WrongJsonKind:
             continue
     cause = next((f"; {cause}" for each in members if (cause := cause_of(value, each, _is_read))), "")
-    raise Mismatch(f"expected {expected(alternatives(kind))}, got {shown(value)}{cause}")
+    raise Mismatch(f"expected {expected(alternatives(kind))}, got {got(value, kind)}{cause}")
 
 
 _LAST = kinds.TimeDeltaType | kinds.DecimalType
@@ -149,6 +177,20 @@ def _read_scalar(value: Any, kind: Any) -> Any:
     return value
 
 
+def _read_text(plain: str | bytes, kind: kinds.Type) -> Any:
+    """Check a string if `kind` has addresses or URLs, because `convert` wouldn't say where it is. Wrap a secret."""
+    texts = [each for each in texts_of(kind) if each.plain is type(plain)]
+    for text in texts:
+        if text.is_secret:
+            return _Fields({SECRET: plain})
+        with contextlib.suppress(ValueError):
+            text.from_plain(plain)
+            return plain
+    if texts:
+        raise Refused(f"it isn't a valid {' or '.join(each.name.rpartition('.')[2] for each in texts)}")
+    return plain
+
+
 def _integer(value: Any) -> int:
     # In JSON Schema, 5.0 is an integer.
     if not is_number(value) or value != int(value):
@@ -171,21 +213,23 @@ def _valid_unicode(text: str) -> str:
     return text
 
 
-def _read_compound(value: Any, kind: Any, depth: int) -> Any:
+def _read_compound(value: Any, kind: Any, walk: _Walk) -> Any:
     if isinstance(kind, kinds.AnyType):
-        return _read_any(value, kind, depth)
+        return _read_any(value, kind, walk)
+    if model_of(kind):
+        return _read_model(value, kind, walk)
     if isinstance(kind, RECORDS):
-        return _read_row(value, kind, depth) if is_array(kind) else _read_record(value, kind, depth)
+        return _read_row(value, kind, walk) if is_array(kind) else _read_record(value, kind, walk)
     if isinstance(kind, DICTS) and isinstance(value, dict):
-        return _read_dict(value, kind, depth)
+        return _read_dict(value, kind, walk)
     if isinstance(kind, DICTS) or not isinstance(value, list):
         raise _WrongJsonKind
     types = kind.item_types if isinstance(kind, kinds.TupleType) else [kind.item_type] * len(value)
     if len(types) != len(value):
         raise Mismatch(f"expected {len(types)} items, got {len(value)}")
-    items = tuple(_inside(place, _read, item, types[place], depth) for place, item in enumerate(value))
+    items = tuple(_inside(place, _read, item, types[place], walk) for place, item in enumerate(value))
     if isinstance(kind, SETS):
-        if len({*map(dumps, items)}) < len(items):
+        if len({*map(dumps, value if _has_models(kind) else items)}) < len(items):
             raise Mismatch("it is a set, but has an item twice")
         for first, second, are_same in _equal_keys(items, kind.item_type):
             if not are_same:
@@ -193,19 +237,40 @@ def _read_compound(value: Any, kind: Any, depth: int) -> Any:
     return items
 
 
-def _read_any(value: Any, kind: kinds.AnyType, depth: int) -> Any:
+def _has_models(kind: kinds.Type) -> bool:
+    """Return whether `_read` builds models for a type. `dumps` can't compare those, because it masks their secrets."""
+    return any(map(model_of, nodes_in(kind)))
+
+
+def _read_model(value: Any, kind: Any, walk: _Walk) -> _Fields:
+    tag = {}
+    if getattr(kind, "tag_field", None):
+        given = [value[key] for key in tag_keys_of(kind) if key in value] if isinstance(value, dict) else []
+        if dumps(given[:1]) != dumps([kind.tag]):
+            raise _WrongJsonKind
+        tag = {kind.tag_field: kind.tag}
+    if walk.builds_models:
+        return _Fields({**tag, MADE: model_from_json(value, kind)})
+    if getattr(model_of(kind), "__pydantic_root_model__", False):
+        _read(value, kind.fields[0].type, walk)
+    elif not isinstance(value, dict):
+        raise _WrongJsonKind
+    return _Fields({**tag, MADE: identity(value)})
+
+
+def _read_any(value: Any, kind: kinds.AnyType, walk: _Walk) -> Any:
     if isinstance(value, list):
-        return [_inside(place, _read, item, kind, depth) for place, item in enumerate(value)]
+        return [_inside(place, _read, item, kind, walk) for place, item in enumerate(value)]
     if isinstance(value, dict):
-        return {_valid_unicode(key): _inside(key, _read, item, kind, depth) for key, item in value.items()}
+        return {_valid_unicode(key): _inside(key, _read, item, kind, walk) for key, item in value.items()}
     if isinstance(value, Decimal | float):
         return _float(value)
     return _valid_unicode(value) if isinstance(value, str) else value
 
 
-def _read_dict(value: dict[str, Any], kind: Any, depth: int) -> dict[Any, Any]:
-    keys = [_inside(name, _read_key, name, kind.key_type, depth) for name in value]
-    items = [_inside(name, _read, item, kind.value_type, depth) for name, item in value.items()]
+def _read_dict(value: dict[str, Any], kind: Any, walk: _Walk) -> dict[Any, Any]:
+    keys = [_inside(name, _read_key, name, kind.key_type, walk) for name in value]
+    items = [_inside(name, _read, item, kind.value_type, walk) for name, item in value.items()]
     names: list[str] = []
     for first, second, are_same in _equal_keys(keys, kind.key_type):
         names = names or [*value]
@@ -255,7 +320,7 @@ def _annotation(kind: Any) -> Any:
     """Turn a type of `msgspec.inspect` back into an annotation, without constraints such as `ge=0`."""
     match kind:
         case kinds.Metadata():
-            return _annotation(kind.type)
+            return mark_of(kind) if text_of(mark_of(kind)) else _annotation(kind.type)
         case kinds.UnionType():
             return Union[tuple(map(_annotation, kind.types))]  # noqa: UP007
         case kinds.LiteralType():
@@ -271,37 +336,37 @@ def _annotation(kind: Any) -> Any:
     return getattr(kind, "cls", None) or _BY_KIND.get(type(kind), Any)
 
 
-def _read_key(name: str, kind: kinds.Type, depth: int) -> Any:
+def _read_key(name: str, kind: kinds.Type, walk: _Walk) -> Any:
     members = alternatives(kind)
     if any(isinstance(each, kinds.StrType | kinds.AnyType) for each in members):
-        return _valid_unicode(name)
+        return _read_text(_valid_unicode(name), kind)
     if not any(isinstance(each, kinds.DecimalType) for each in members):
         value = None
         try:
             value = loads(name)
             # Accept an integer key only in its canonical form, so that two strings can't denote the same key.
             if not isinstance(value, str) and (type(value) is not int or name_of(value) == name):
-                return _read(value, kind, depth)
+                return _read(value, kind, walk)
         except DuplicateName as error:
             raise given_twice(error.path) from None
         except ValueError:
             # The key may be a plain string instead of JSON, such as a date.
             if isinstance(value, list | dict) and not fits(name, kind):
                 raise
-    return _read(name, kind, depth)
+    return _read(name, kind, walk)
 
 
-def _read_row(value: Any, kind: Any, depth: int) -> tuple[Any, ...]:
+def _read_row(value: Any, kind: Any, walk: _Walk) -> tuple[Any, ...]:
     tag = [] if getattr(kind, "tag", None) is None else [kind.tag]
     if not isinstance(value, list) or dumps(value[: len(tag)]) != dumps(tag):
         raise _WrongJsonKind
     types = [kinds.AnyType()] * len(tag) + [field.type for field in kind.fields]
     if len(value) > len(types):
         raise Mismatch(f"expected at most {len(types)} items, got {len(value)}")
-    return tuple(_inside(place, _read, item, types[place], depth) for place, item in enumerate(value))
+    return tuple(_inside(place, _read, item, types[place], walk) for place, item in enumerate(value))
 
 
-def _read_record(value: Any, kind: Any, depth: int) -> Any:
+def _read_record(value: Any, kind: Any, walk: _Walk) -> Any:
     tag_field = getattr(kind, "tag_field", None)
     if not isinstance(value, dict) or (tag_field and dumps(value.get(tag_field)) != dumps(kind.tag)):
         raise _WrongJsonKind
@@ -310,10 +375,7 @@ def _read_record(value: Any, kind: Any, depth: int) -> Any:
         if name not in types and name != tag_field:
             raise Mismatch(f"{kind.cls.__name__} has no field {shown(name)}; it has {', '.join(types) or 'none'}")
     fields = _Fields(
-        {
-            name: _inside(name, _read, item, types[name], depth) if name in types else item
-            for name, item in value.items()
-        }
+        {name: _inside(name, _read, item, types[name], walk) if name in types else item for name, item in value.items()}
     )
     if len(fields) < len(types) and not computed_fields(kind.cls) <= fields.keys() and not has_attrs(kind.cls):
         return _completed(fields, kind)

@@ -58,7 +58,8 @@ export function formOf(method, definitions) {
 
 /** Return the alternatives of a schema; a value must match one of them. */
 const choicesOf = (schema, definitions) =>
-  (schema.anyOf ?? [schema]).map((each) => (each.$ref ? definitions[each.$ref.split("/").pop()] : each));
+  (schema.anyOf ?? schema.oneOf)?.flatMap((each) => choicesOf(each, definitions)) ??
+  (schema.$ref ? choicesOf(definitions[schema.$ref.split("/").pop()], definitions) : [schema]);
 
 const isExact = (value) => !Number.isInteger(value) || Number.isSafeInteger(value);
 
@@ -105,6 +106,7 @@ function controlOf({ schema, default_json: preset }, choices, definitions) {
     return make("select", {}, new Option(placeholder || "choose", ""), ...options);
   }
   const plain = { placeholder, autocomplete: "off", autocapitalize: "off", spellcheck: false };
+  if (choices.some((each) => each.format === "password")) return make("input", { ...plain, type: "password" });
   if (!choices.some((each) => each.type === "object" || each.type === "array")) return make("input", plain);
   const example = JSON.stringify(exampleOf(schema, definitions), null, 2), flat = example.replace(/\n\s*/g, " ");
   const value = preset !== null ? "" : flat.length < 50 ? flat.replace(/(?<=[[{]) | (?=[\]}])/g, "") : example;
@@ -117,12 +119,17 @@ function exampleOf(schema, definitions, outer = []) {
   const inner = (each) => exampleOf(each, definitions, [...outer, one]);
   // A class may contain itself.
   if (outer.includes(one) || outer.length > 6) return null;
+  if ("const" in one) return one.const;
   if (one.enum) return one.enum.find(isExact) ?? null;
   if (one.type === "array") {
     const item = one.items?.$ref && inner(one.items);
     return one.prefixItems?.slice(0, one.minItems).map(inner) ?? (item ? [item] : []);
   }
-  if (one.properties) return Object.fromEntries((one.required ?? []).map((name) => [name, inner(one.properties[name])]));
+  if (one.properties) {
+    // A union needs the tag of its member even if that has a default.
+    const isNeeded = ([name]) => [one, schema].some((each) => each.required?.includes(name));
+    return Object.fromEntries(Object.entries(one.properties).filter(isNeeded).map(([name, each]) => [name, inner(each)]));
+  }
   return { object: {}, string: "", integer: 0, number: 0, boolean: false }[one.type] ?? null;
 }
 
