@@ -180,14 +180,14 @@ def test_raftctl_validates_and_shows_no_secret(monkeypatch, capsys):
         ("show", "ann"),
         ("log --tail 20", "ann"),
         ("log --tail 20 --json", "ann"),
-        ("jobs list", "Mail"),
+        ("jobs waiting", "Mail"),
         ("call add --help", "userName"),
         (f"call add {user} hunter2", "too many"),
         ("call add user:={hunter2", "JSON"),
     ]:
         printed = "".join([*site.raftctl(line)[1:], *capsys.readouterr()])
         assert (expected in printed, "hunter2" in printed) == (True, False), printed
-    page = str(site.admin.get("/v1/log?payloads=true&first=1").json)
+    page = str(site.admin.ask("GET", "/v1/log?payloads=true&first=1").json)
     assert ("ann" in page, "hunter2" in page) == (True, False)
 
 
