@@ -1,10 +1,13 @@
 """The rules for plain classes, collections and pydantic's models. `# here` marks the line of the only finding."""
 
+import contextlib
 import re
 import textwrap
 
 import pytest
 
+from tests.support.typed_log import Log
+from txraft.core.levels import CURRENT
 from txraft.typed.lint.commands import findings_in_class
 
 pytestmark = pytest.mark.gate
@@ -353,3 +356,15 @@ def test_the_rule(load, program, told):
     lines = [number for number, line in enumerate(program.splitlines(), 1) if line.endswith("# here")]
     assert [each.site.line for each in findings] == lines, findings
     assert told is None or re.search(told, f"{findings[0].site} {findings[0].text}")
+
+
+@pytest.mark.parametrize("name", [name for name in STORING if "accepted" not in name])
+def test_a_value_is_refused_exactly_if_no_snapshot_can_hold_it(load, name):
+    program = STORING[name][0].replace("    names: list[str]", "    names: list[str] = ['f']\n    wide: deque[int]")
+    machine = load(
+        {"app.py": program.replace("open(name)", "io.StringIO()").replace("import bisect", "import io, bisect")}
+    )
+    log = Log.of_level(CURRENT, machine)
+    log.call(machine.step, "f", 1)
+    with pytest.raises(ValueError, match="no snapshot can hold") if "# here" in program else contextlib.nullcontext():
+        log.replica.snapshot()

@@ -23,6 +23,7 @@ from txraft.source_check.values import (
     State,
     Value,
     container,
+    item_kind,
     without,
 )
 from txraft.util.fields import Field, is_model, is_record, is_validated, post_init_name
@@ -66,6 +67,23 @@ def finish(frame: Frame, instance: Value) -> None:
         instance.fields[name] = _default(frame, instance, name, info)
     if (method := frame.attribute(instance, "model_post_init" if is_model(kind) else post_init_name(kind))).callees:
         frame.call(method, Arguments(None, [], {}, is_partial=True), is_repeated=True)
+
+
+def received(frame: Frame, annotation: Any, outer: tuple[type, ...] = ()) -> Value:
+    """
+    Return the value of an argument that may contain models. `outer` has the classes of those that contain this one.
+
+    The caller has run their validators and default factories. Only their private attributes are set by each server.
+    """
+    value = Value(kind=annotation)
+    if is_model(kind := value.type) and kind not in outer:
+        inner = {name: received(frame, it.annotation, (*outer, kind)) for name, it in kind.__pydantic_fields__.items()}
+        finish(frame, twin := Value(kind=kind, fields=dict.fromkeys(inner, Value(truth=True))))
+        inner |= {name: it for name, it in (twin.fields or {}).items() if name in kind.__private_attributes__}
+    else:
+        has_items = value.type in (list, dict, deque) and typing.get_args(annotation)
+        inner = {ITEM: received(frame, item_kind(value), outer)} if has_items else {}
+    return value._replace(fields={name: each for name, each in inner.items() if each.all_labels()} or None)
 
 
 def assigned(frame: Frame, owner: Value, name: str, value: Value) -> Value:
