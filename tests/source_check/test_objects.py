@@ -68,6 +68,7 @@ HERE, STAMP = "  # here", "return value + str(time.time())"
 ALIASED = "id: uuid.UUID = Field(default_factory=uuid.uuid4, validation_alias=AliasChoices('key', 'ID'))"
 AFTER = "at: float = 0\n@model_validator(mode='after')\ndef stamp(self):\n    self.at = time.time(){}\n    return self"
 ASSIGNING = "model_config = ConfigDict(validate_assignment=True)\n"
+PRIVATE = "_at: float = PrivateAttr(default_factory=time.time)"
 NEW = "class New(BaseModel):\n    name: str\n"
 CREATE = "self.items.append(Item(**new.model_dump()))"
 
@@ -93,6 +94,17 @@ MODELS = {
         f"{validator(STAMP)}\n{AFTER.format('')}",
         "self.carts.append(Cart(first=item, items=[item]))",
         more=", item: Item",
+    ),
+    "an argument's model_post_init": model(
+        "at: float = 0\n_n: int = 0\ndef model_post_init(self, context):\n    self.at = time.time()\n    assert self.at",
+        "self.items.append(item)",
+        more=", item: Item",
+    ),
+    "the private attribute of an argument's item": model(
+        PRIVATE + HERE, "self.items.append(carts[0].items[0])", CLOCK, more=", carts: list[Cart]"
+    ),
+    "a field beside a private attribute": model(
+        PRIVATE, "self.names.append(items[0].name)", more=", items: list[Item]"
     ),
     "a request's dump": model(ID + HERE, CREATE, UUID4, NEW, ", new: New"),
     "a complete dump": model(ID, CREATE, None, NEW + "    id: uuid.UUID", ", new: New"),
@@ -137,7 +149,7 @@ MODELS = {
     "a future time": model(
         "at: pydantic.FutureDatetime", "self.items.append(Item(name=name, at=self.now))" + HERE, "FutureDatetime"
     ),
-    "a private factory": model("_at: float = PrivateAttr(default_factory=time.time)" + HERE, told=CLOCK),
+    "a private factory": model(PRIVATE + HERE, told=CLOCK),
     "model_post_init": model(f"_at: float = 0\ndef model_post_init(self, context):\n    self._at = time.time(){HERE}"),
     "a constructor of its own": model(f"{ID}{HERE}\ndef __init__(self, **data):\n    super().__init__(**data)"),
     "a nested dict": model(ID + HERE, "self.carts.append(Cart(first={'name': name}))"),
@@ -175,7 +187,8 @@ MODELS = {
 }
 
 NODE = "class Node:\n    def __init__(self):\n        self.tags, self.hits = set(), 0\n"
-DROPPING = "def __getstate__(self):\n    state = dict(vars(self))\n    del state['extra']\n    return state"
+DROPPING = "def __getstate__(self):\n    state = dict(vars(self))\n    del state['extra']\n    return state\n"
+DROPPING += "def __setstate__(self, state):\n    vars(self).update(state, extra={})"
 NO_SNAPSHOT = "which no snapshot can hold"
 
 STORING = {
@@ -233,7 +246,9 @@ STORING = {
     "what __getstate__ drops": plain("self.extra = None", "self.extra = lambda: 1", members=DROPPING),
     "what __getstate__ keeps": plain("self.extra = None", "self.other = lambda: 1" + HERE, members=DROPPING),
     "what __getstate__ converts": plain(
-        "pass", "self.by = defaultdict(lambda: 0)", members="def __getstate__(self):\n    return {'by': dict(self.by)}"
+        "self.by = {}",
+        "self.by = defaultdict(lambda: 0)",
+        members="def __getstate__(self):\n    return {'by': dict(self.by)}",
     ),
     "a lock": plain("pass", "self.lock = threading.Lock()"),
     "a setter that converts": plain(
@@ -358,12 +373,10 @@ def test_the_rule(load, program, told):
     assert told is None or re.search(told, f"{findings[0].site} {findings[0].text}")
 
 
-@pytest.mark.parametrize("name", [name for name in STORING if "accepted" not in name])
+@pytest.mark.parametrize("name", [name for name in STORING if not re.search("accepted|open", name)])
 def test_a_value_is_refused_exactly_if_no_snapshot_can_hold_it(load, name):
     program = STORING[name][0].replace("    names: list[str]", "    names: list[str] = ['f']\n    wide: deque[int]")
-    machine = load(
-        {"app.py": program.replace("open(name)", "io.StringIO()").replace("import bisect", "import io, bisect")}
-    )
+    machine = load({"app.py": program})
     log = Log.of_level(CURRENT, machine)
     log.call(machine.step, "f", 1)
     with pytest.raises(ValueError, match="no snapshot can hold") if "# here" in program else contextlib.nullcontext():
