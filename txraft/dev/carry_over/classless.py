@@ -9,6 +9,9 @@ from typing import Any
 import attrs
 
 from txraft.typed.snapshots.image import Image, Reader, Reading
+from txraft.typed.snapshots.storable import TEXT
+from txraft.typed.values.class_names import title_in
+from txraft.typed.values.objects import SORTED
 from txraft.typed.values.records import ENUM, ROW
 
 
@@ -23,7 +26,7 @@ class Stored:
     @property
     def title(self) -> str:
         """The name of the class in the user's source."""
-        return self.name.partition("#")[0]
+        return title_in(self.name)
 
 
 @attrs.frozen(eq=False)
@@ -46,6 +49,44 @@ class StoredRecord(Stored):
 
     fields: list[str]
     values: dict[str, Any]
+
+
+@attrs.frozen(eq=False)
+class StoredModel(StoredRecord):
+    """A stored pydantic model. `data` has its `given` fields, its `private` attributes and its `extras`."""
+
+    data: dict[str, Any]
+
+
+@attrs.frozen(eq=False)
+class StoredObject(StoredRecord):
+    """A stored object of a plain class. `state` is empty, or else has only the result of its `__getstate__`."""
+
+    state: list[Any]
+
+
+@attrs.frozen
+class StoredText(Stored):
+    """A stored address, URL or secret. `name` is that of its `Text`."""
+
+    plain: Any = attrs.field(repr=False)
+
+
+class StoredSortedDict(dict[Any, Any]):
+    """The items of a `SortedDict`, whose keys can't be compared yet. `name` is the name of the real class."""
+
+    name = "SortedDict"
+
+
+class StoredSortedList(list[Any]):
+    name = "SortedList"
+
+
+class StoredSortedSet(list[Any]):
+    name = "SortedSet"
+
+
+_SORTED = {each.name: each for each in (StoredSortedDict, StoredSortedList, StoredSortedSet)}
 
 
 class StoredFactory(Stored):
@@ -84,6 +125,10 @@ class _ClasslessReader(Reader):
         if code == ROW:
             items = iter((yield))
             return [StoredRow(first, (*islice(items, length),)) for length in rest[0]]
+        if code == TEXT:
+            return [StoredText(first, each) for each in (yield)]
+        if code in SORTED:
+            return self._containers(_SORTED[code], first, *rest)
         return (yield from super()._column(code, first, *rest))
 
     def _class(self, family: str, name: str) -> StoredFactory:
@@ -93,9 +138,41 @@ class _ClasslessReader(Reader):
         self, kind: Any, size: int, is_mutable: bool, fields: list[str], keys: list[str], has_lost: bool
     ) -> Reading:
         records = [StoredRecord(kind.name, fields, {}) for _ in range(size)]
+        return (yield from self._filled(records, is_mutable, keys))
+
+    def _filled(self, records: list[Any], is_mutable: bool, keys: list[str]) -> Reading:
         if is_mutable:
             self._numbered(records)
         for key in keys:
             for record, value in zip(records, (yield), strict=True):
                 record.values[key] = value
         return records
+
+    def _models(
+        self,
+        kind: Any,
+        size: int,
+        is_mutable: bool,
+        fields: list[str],
+        names: list[str],
+        private_names: list[str],
+        choices: list[list[str]],
+        chosen: list[int],
+    ) -> Reading:
+        models = [StoredModel(kind.name, fields, {}, {"given": choices[each], "private": {}}) for each in chosen]
+        yield from self._filled(models, is_mutable, names)
+        for name in private_names:
+            for model, value in zip(models, (yield), strict=True):
+                model.data["private"][name] = value
+        for model, extras in zip(models, (yield), strict=True):
+            model.data["extras"] = extras
+        return models
+
+    def _objects(self, kind: Any, size: int, optional: list[str], names: list[str]) -> Reading:
+        return (yield from self._filled([StoredObject(kind.name, names, {}, []) for _ in range(size)], True, names))
+
+    def _states(self, kind: Any, size: int, optional: list[str]) -> Reading:
+        objects = self._numbered([StoredObject(kind.name, [], {}, []) for _ in range(size)])
+        for each, state in zip(objects, (yield), strict=True):
+            each.state.append(state)
+        return objects

@@ -19,7 +19,6 @@ from txraft.typed.model.machine import make
 from txraft.typed.model.parts import full_name, set_state, state_of
 from txraft.typed.model.stores import SQL, transactions_of
 from txraft.typed.replica.chunks import heads
-from txraft.typed.snapshots.image import image_of
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.records import Incomplete, complete_all
 from txraft.typed.versions.edits import edited_literals
@@ -27,7 +26,7 @@ from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Begin, Switches, after_switch
 from txraft.typed.versions.schemas import PART, Schema
 from txraft.typed.versions.scripts import after_upgrade, sql_in
-from txraft.typed.versions.stored_values import with_constants
+from txraft.typed.versions.stored_values import MEANINGS, image_for, recorded_classes, with_constants
 from txraft.util.text import counted
 
 _CONTENTS: dict[type, dict[str, str]] = {
@@ -59,6 +58,8 @@ class CarriedState:
         self._made: dict[int, Any] = {}
         self._incomplete: list[Incomplete] = []
         head = heads.decode(next(rest := iter(chunks)))
+        self._image = image_for(machine, True, head.in_force.schema.constants.get(MEANINGS))
+        self._old_classes = recorded_classes(machine, head.in_force)
         self.replica = replica = TypedStateMachine(machine)
         if replica.txraft_files is not None:
             replica.txraft_files.keep_in(directory)
@@ -128,15 +129,18 @@ class CarriedState:
 
         Return None on success, or else the reason, which is empty if the new class simply doesn't have one of them.
         """
-        image, made, state, conversions = image_of(self._machine), self._made, {}, {}
+        image, made, state, conversions = self._image, self._made, {}, {}
         for name in names:
             if (full := full_name(path, name)) not in image.types:
                 return ""
-            conversions[full] = each = Conversion(image.classes[full], schema.attributes[name], constants, made)
+            conversions[full] = each = Conversion(
+                image.classes[full], schema.attributes[name], self._old_classes, constants, made
+            )
+            initial = getattr(self.replica.parts[path], name)
             try:
-                state[full], made = each.run(self._stored[full], image.types[full]), each.made
-            except (Unfit, TypeError) as error:
-                # A `TypeError` means that a key is no longer hashable.
+                state[full], made = each.run(self._stored[full], image.types[full], initial), each.made
+            except (Unfit, TypeError, AttributeError) as error:
+                # The other two errors mean that a key is no longer hashable.
                 return str(error)
         set_state(self.replica.machine, state)
         self._made = made

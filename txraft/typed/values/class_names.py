@@ -44,10 +44,8 @@ class Classes:
     :ivar is_wide: whether a snapshot may hold what release 0.15 can't read, such as full names and addresses.
     """
 
-    def __init__(
-        self, machine: type, declared: Sequence[type], others: Sequence[Classes] = (), is_wide: bool = True
-    ) -> None:
-        self._others, self._machine, self.is_wide = others, machine, is_wide
+    def __init__(self, machine: type, declared: Sequence[type], others: Sequence[Classes] = ()) -> None:
+        self._others, self._machine, self.is_wide = others, machine, True
         spaces = [vars(machine), *(each.__globals__ for _, each in inspect.getmembers(machine, inspect.isfunction))]
         numbered = [each for each in declared if family_of(each) != OBJECT]
         modules = [sys.modules.get(each.__module__) for each in (*machine.__mro__, *numbered)]
@@ -105,9 +103,6 @@ class Classes:
 
     def find(self, family: str, name: str) -> type | None:
         """Return the class that a name in a snapshot refers to, or None. For `family`, see `family_of`."""
-        if family == OBJECT and ":" not in name:
-            kind = getattr(sys.modules.get("sortedcontainers"), name, None)
-            return kind if isinstance(kind, type) and is_sorted(kind) else None
         title, _, number = name.partition("#")
         if ":" not in name and (found := self.named(family, title)[int(number or 0) :]):
             return found[0]

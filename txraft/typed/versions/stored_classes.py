@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from txraft.typed.values.objects import is_sorted
+from txraft.typed.values.objects import attribute_names, is_sorted
 from txraft.typed.values.plain_fields import NONE, defaults_of, plain_fields_of, type_names
 from txraft.typed.values.records import OBJECT, RECORD, attributes_of, family_of
 from txraft.util.fields import is_model, names_of
@@ -42,6 +42,7 @@ class ClassRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     :ivar family: see `family_of`, but a pydantic model is a `MODEL`.
     :ivar fields: the sorted field names of a plain class or a record.
+    :ivar others: a record's `attribute_names`.
     :ivar initial: see `PlainFields.initial`. Only a plain class has this, and the following.
     :ivar defaults: the names of the immutable class attributes, even of those that aren't fields.
     """
@@ -51,6 +52,12 @@ class ClassRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     initial: dict[str, list[str]] = {}
     defaults: list[str] = []
     has_setstate: bool = False
+    others: list[str] = []
+
+    @property
+    def attribute_names(self) -> list[str]:
+        """The result of `attribute_names` for the class."""
+        return self.fields if self.family == OBJECT else self.others
 
 
 @functools.cache
@@ -60,10 +67,10 @@ def class_record_of(kind: type) -> ClassRecord:
         fields, has_setstate = plain_fields_of(kind), hasattr(kind, "__setstate__")
         return ClassRecord(OBJECT, [*fields.assigned], fields.initial, sorted(defaults_of(kind)), has_setstate)
     try:
-        names = sorted(names_of(kind)) if family == RECORD else []
+        names, others = (sorted(names_of(kind)), attribute_names(kind)) if family == RECORD else ([], [])
     except NameError:
-        names = []  # A model with an undefined annotation has no objects.
-    return ClassRecord(MODEL if is_model(kind) else family, names)
+        names, others = [], []  # A model with an undefined annotation has no objects.
+    return ClassRecord(MODEL if is_model(kind) else family, names, others=others)
 
 
 class Edit(NamedTuple):
@@ -105,28 +112,36 @@ def edits_of(old: ClassRecord, kind: type, with_removals: bool = True) -> list[E
         found = []
     added = [name for name in new.fields if name not in (*old.fields, *old.defaults)]
     found += _removals(old, kind, added) if with_removals else ()
-    found += _retypings(old, new, title)
+    found += _retypings(old, kind)
     return found + sorted(_additions(old, kind, added), key=lambda each: each.needs_only_version)
 
 
-def _removals(old: ClassRecord, kind: type, added: list[str]) -> Iterator[Edit]:
+def removed_fields(old: ClassRecord, kind: type) -> list[str]:
+    """Return the fields of the class `old` that the plain class `kind` neither assigns, reads nor has a default for."""
     fields = plain_fields_of(kind)
-    kept = {*fields.assigned, *fields.read, *defaults_of(kind)}
-    for name in (each for each in old.fields if each not in kept):
+    return [name for name in old.fields if name not in (*fields.assigned, *fields.read, *defaults_of(kind))]
+
+
+def retyped_fields(old: ClassRecord, kind: type) -> list[str]:
+    """Return the fields to which the constructor of `kind` visibly gives a different type than that of `old` did."""
+    new = {name: types for name, types in plain_fields_of(kind).initial.items() if types not in ([], [NONE])}
+    return [name for name, types in old.initial.items() if types and name in new and {*types}.isdisjoint(new[name])]
+
+
+def _removals(old: ClassRecord, kind: type, added: list[str]) -> Iterator[Edit]:
+    for name in removed_fields(old, kind):
         instead = f", and `{added[0]}` is new" if added else ""
-        # A restore drops a value that has no slot, so the state doesn't show whether an object had it.
-        is_general = bool(name in old.initial or added or not kind.__dictoffset__)
+        # A restore drops a value that has lost its default, so the state can't show whether there was one.
+        is_general = bool(name in (*old.initial, *old.defaults) or added)
         fault = f"`{kind.__name__}.{name}` is no longer assigned{instead}, so its stored values would be lost"
         yield Edit(fault, "Keep that attribute", functools.partial(_has, name), is_general)
 
 
-def _retypings(old: ClassRecord, new: ClassRecord, title: str) -> Iterator[Edit]:
-    for name, before in old.initial.items():
-        after = new.initial.get(name, [])
-        if before and after not in ([], [NONE]) and {*before}.isdisjoint(after):
-            was, now = " | ".join(before), " | ".join(after)
-            fault = f"`{title}.{name}` starts as `{now}` instead of `{was}`, but a stored {title} keeps the old type"
-            yield Edit(fault, "Undo this edit", functools.partial(_has_type, name, before))
+def _retypings(old: ClassRecord, kind: type) -> Iterator[Edit]:
+    for name in retyped_fields(old, kind):
+        title, was, now = kind.__name__, *(" | ".join(it.initial[name]) for it in (old, class_record_of(kind)))
+        fault = f"`{title}.{name}` starts as `{now}` instead of `{was}`, but a stored {title} keeps the old type"
+        yield Edit(fault, "Undo this edit", functools.partial(_has_type, name, old.initial[name]))
 
 
 def _additions(old: ClassRecord, kind: type, added: list[str]) -> Iterator[Edit]:
@@ -186,10 +201,12 @@ def _is_missing(name: str, value: object) -> bool:
 
 
 def _has_type(name: str, types: list[str], value: object) -> bool:
-    if not _has(name, value):
-        return False
-    [item] = attributes_of(type(value)).get([value], name)
-    return not type_names(type(item), getattr(item, "default_factory", None)).isdisjoint(types)
+    return _has(name, value) and value_has_type(attributes_of(type(value)).get([value], name)[0], types)
+
+
+def value_has_type(value: object, types: list[str]) -> bool:
+    """Return whether a value has one of these types of `PlainFields.initial`."""
+    return not type_names(type(value), getattr(value, "default_factory", None)).isdisjoint(types)
 
 
 def values_within(value: object) -> Iterator[list[Any]]:
