@@ -56,37 +56,22 @@ ITEM, FILL = plain("self.n = n; self.tags = []"), "s.a = [Item(n=1)]"
 MODEL = "class Item(BaseModel): n: int; note: str = '-'; _seen: int = 0\n### a: list[Item]"
 RECORD = "@dataclass\nclass Item: n: int\n### a: list[Item]"
 STATE = "def __getstate__(self): return [self.n]\n    def __setstate__(self, it): [self.n] = it"
-RANKS = "a: SortedList[{}]"
+RANKS, BARE, RANKED = "a: SortedList[{}]", plain("self.n = n"), "SortedList([Item({'n': 1}), Item({'n': 2})])"
 
 
 @pytest.mark.parametrize(
     ("old", "fill", "new", "expected"),
     [
         (ITEM, FILL, ITEM + "; b: int", "[Item({'n': 1, 'tags': []})]"),
-        (
-            ITEM,
-            FILL,
-            plain("self.n = n; self.tags = []; self.seen = set()"),
-            "[Item({'n': 1, 'tags': [], 'seen': set()})]",
-        ),
+        (ITEM, FILL, plain("self.n = n; self.tags, self.k = [], set()"), "[Item({'n': 1, 'tags': [], 'k': set()})]"),
         (ITEM, FILL, plain("self.n = n; self.tags = {}"), "[Item({'n': 1, 'tags': {}})]"),
-        (ITEM, FILL, plain("self.n = n", "Article"), "[Article({'n': 1, 'tags': []})]"),
+        (ITEM, FILL, ITEM.replace("Item", "Article"), "[Article({'n': 1, 'tags': []})]"),
         (ITEM, FILL, RECORD, "[Item(n=1)]"),
         (RECORD, FILL, ITEM, "[Item({'n': 1, 'tags': []})]"),
         (RECORD, FILL, MODEL, "[Item(n=1, note='-')]"),
         (MODEL, FILL, RECORD, "[Item(n=1)]"),
-        (
-            plain("self.n = n", more=STATE),
-            FILL,
-            plain("self.n = n; self.k = 0", more=STATE),
-            "[Item({'n': 1, 'k': 0})]",
-        ),
-        (
-            ITEM,
-            "s.a = [Item(2), Item(1)]",
-            plain("self.n = n", body=RANKS),
-            "SortedList([Item({'n': 1}), Item({'n': 2})])",
-        ),
+        (plain("self.n = n", more=STATE), FILL, plain("self.n = n", "Article", STATE), "[Article({'n': 1})]"),
+        (BARE, "s.a = [Item(2), Item(1)]", BARE.replace("list", "SortedList"), RANKED),
         (plain("self.n = n", body=RANKS), "s.a.add(Item(1))", plain("self.n = n"), "[Item({'n': 1})]"),
         ("a: list[int]", "s.a = [1]", "a: deque[int] = deque(maxlen=3)", "deque([1], maxlen=3)"),
         ("a: deque[int]", "s.a.append(1)", "a: list[int]", "[1]"),
@@ -115,7 +100,7 @@ def test_a_cycle_and_a_model_stay_whole(edit):
 @pytest.mark.parametrize(
     ("old", "fill", "new", "name", "text"),
     [
-        (ITEM, FILL, plain("self.count = 0; self.tags = []"), "Item.n in Shop.a", "1 value"),
+        (ITEM, f"{FILL}; s.a[0].tags += [1]", BARE, "Item.tags in Shop.a", "1 value"),
         (ITEM, f"{FILL}; s.a[0].tags += [1]", plain("self.n = n; self.tags = {}"), "Item.tags in Shop.a", "1 value"),
         (ITEM, FILL, plain("self.n = self.k = n; self.tags = []"), "Shop.a", "Item.k has no default"),
         ("a: list[int]", "s.a = [1, 2]", "a: deque[int] = deque(maxlen=1)", "Shop.a", "only 1"),

@@ -368,7 +368,7 @@ CENTS = PRICE, "self.cents = 100 * price"
 @pytest.mark.parametrize(
     ("edits", "body", "drop", "expected"),
     [
-        (TAX, "pass", (), {"price": 3}),
+        (TAX, "pass", (), {"price": 3, "tax": 0}),
         ((".items import", ".goods import"), "pass", (), {"price": 3}),
         (CENTS, IN_PLACE.format("[i] = it.items; i.cents = 100 * i.price; del i.price"), ALL, {"cents": 300}),
         ((NOTES, "self.notes = {}"), IN_PLACE.format("it.items[0].notes = {}"), ALL, {"price": 3, "notes": {}}),

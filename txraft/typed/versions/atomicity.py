@@ -8,8 +8,9 @@ starts only in a new cluster, or with a higher `version` of the root class once 
 | the class runs under | it is refused for                                                                         |
 |----------------------|-------------------------------------------------------------------------------------------|
 | the new rule         | a change that an exception is meant to keep, such as a count of wrong passwords           |
-| the old rule         | `keep_changes`, mutable attributes beside a `Database`, or a `raise` that leaves a change |
-|                      | by accident; and for any edit, once a higher `version` would start the new rule           |
+| the old rule         | `keep_changes`, mutable attributes beside a `Database`, the types of `new_types`, or a    |
+|                      | `raise` that leaves a change by accident; and for any edit, once a higher `version` would |
+|                      | start the new rule                                                                        |
 
 While the log doesn't show that all members have release 0.16, a higher `version` may get either rule, so the class must
 fit both. Like those of `edits`, these refusals concern only the end of the log, and a replay never depends on them.
@@ -30,9 +31,9 @@ from txraft.typed.model.stores import mutable_attributes
 from txraft.typed.values.generics import class_of
 from txraft.typed.versions.advice import UnfitClass
 from txraft.typed.versions.migration import version_of
+from txraft.typed.versions.new_types import LINK, new_initial_values, new_type_uses
 from txraft.typed.versions.schemas import ActiveVersion
 
-_LINK = "docs/upgrade.md#make-commands-transactions"
 _ALL_MEMBERS = f"txraft {Feature.ATOMIC_COMMANDS.release} on all members"
 
 
@@ -57,10 +58,12 @@ def require_fitting_rule(machine: Any, active: ActiveVersion | None, is_restore:
     if is_higher and is_upgraded:
         _require_none(losses)
         return
-    needs = [f"{site} calls keep_changes()" for site in found.keeping]
+    needs = [*new_type_uses(machine), *(f"{site} calls keep_changes()" for site in found.keeping)]
     needs += (f"{name} is mutable, beside a Database" for name in mutable_attributes(machine) if has_store(machine))
     if needs:
         raise _needs_new_rule(machine, active, is_upgraded, f"{needs[0]}, which needs each command to be a transaction")
+    for fault in () if is_upgraded else new_initial_values(machine, active.schemas):
+        raise _needs_new_rule(machine, active, is_upgraded, f"{fault}, which an earlier release would lose")
     if losses:
         fault = f"{losses[0].site} relies on a failed command keeping its changes, which a higher version may end"
         raise _needs_new_rule(machine, active, is_upgraded, fault)
@@ -89,7 +92,7 @@ def _require_none(findings: Sequence[Finding]) -> None:
     if findings:
         facts = "\n".join(f"{each.site} {each.text}" for each in findings)
         advice = f"Correct the code, or add the comment `{findings[0].comment}` to a method that is right as it is"
-        raise UnfitClass(f"{facts}\n{advice}", f"a correction of {findings[0].site}", _LINK, facts=facts)
+        raise UnfitClass(f"{facts}\n{advice}", f"a correction of {findings[0].site}", LINK, facts=facts)
 
 
 def _needs_new_rule(machine: Any, active: ActiveVersion, is_upgraded: bool, fault: str) -> UnfitClass:
@@ -97,9 +100,9 @@ def _needs_new_rule(machine: Any, active: ActiveVersion, is_upgraded: bool, faul
     hint = "Call txraft.keep_changes() wherever a change must survive an exception, such as a count of wrong passwords"
     if not is_upgraded:
         advice = f"First run the previous code with {_ALL_MEMBERS}, and then deploy this class with {line}"
-        return UnfitClass(f"{fault}. {advice}. {hint}", f"{_ALL_MEMBERS} first", _LINK)
+        return UnfitClass(f"{fault}. {advice}. {hint}", f"{_ALL_MEMBERS} first", LINK)
     advice = f"In this cluster, that starts with the next version, so write {line} in {_version_site(machine)}"
-    return UnfitClass(f"{fault}. {advice}. {hint}", line, _LINK)
+    return UnfitClass(f"{fault}. {advice}. {hint}", line, LINK)
 
 
 def _version_site(machine: Any) -> str:
