@@ -96,7 +96,7 @@ MODELS = {
         more=", item: Item",
     ),
     "an argument's model_post_init": model(
-        "at: float = 0\n_n: int = 0\ndef model_post_init(self, context):\n    self.at = time.time()\n    assert self.at",
+        "at: float = 0\n_n: int = 0\ndef model_post_init(self, _):\n    self.at = time.time()\n    assert self.at",
         "self.items.append(item)",
         more=", item: Item",
     ),
@@ -381,3 +381,12 @@ def test_a_value_is_refused_exactly_if_no_snapshot_can_hold_it(load, name):
     log.call(machine.step, "f", 1)
     with pytest.raises(ValueError, match="no snapshot can hold") if "# here" in program else contextlib.nullcontext():
         log.replica.snapshot()
+
+
+def test_a_query_may_fill_a_cache_that_getstate_leaves_out(load):
+    machine = load({"app.py": OBJECTS["a cache that __getstate__ drops"][0]})
+    log = Log.of_level(CURRENT, machine)
+    before = log.replica.digest(lambda count: None), [*log.replica.snapshot()]
+    log.ask(machine.step, "ann", 1)
+    assert log.replica.machine.box.extra == {"ann": 1}
+    assert (log.replica.digest(lambda count: None), [*log.replica.snapshot()]) == before
