@@ -430,3 +430,15 @@ async def test_check_config_judges_the_objects_of_the_snapshot_and_of_the_log(pr
                 check(data_dir, *edits)
         for edits in (*TAX, *VERSION), ("self.host", "self.server"), ("Mailer", "Sender"):
             assert all(line.startswith("note: ") for line in check(data_dir, *edits))
+
+
+def test_a_changed_secret_default_is_refused_without_showing_it(project):
+    def with_token(text):
+        fields = f"age: int = 0\n    token: SecretStr = SecretStr('{text}')\n    site: HttpUrl = HttpUrl('http://a.b')"
+        return "age: int = 0", fields, "import BaseModel,", "import BaseModel, HttpUrl, SecretStr,"
+
+    log = log_of(project, *with_token("sesame"))
+    started(project, log, *with_token("sesame"))
+    with pytest.raises(WrongVersion, match=r"User\.token") as caught:
+        started(project, log, *with_token("sesame 2"), *VERSION)
+    assert "sesame" not in str(caught.value)

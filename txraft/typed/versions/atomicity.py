@@ -47,6 +47,7 @@ def require_fitting_rule(machine: Any, active: ActiveVersion | None, is_restore:
     :raises UnfitClass: see the module's table.
     """
     is_higher = active is None or version_of(machine) > active.schema.version
+    _require_none(_findings(machine).unstorable if is_higher or is_edit else ())
     if active is None or active.is_atomic:
         # Code that has run under this rule isn't judged again, so that a stricter check can't stop a cluster.
         _require_none(losses_in(machine) if is_higher or is_edit else ())
@@ -91,7 +92,7 @@ def _findings(machine: Any) -> ClassFindings:
 def _require_none(findings: Sequence[Finding]) -> None:
     if findings:
         facts = "\n".join(f"{each.site} {each.text}" for each in findings)
-        advice = f"Correct the code, or add the comment `{findings[0].comment}` to a method that is right as it is"
+        advice = f"Correct the code, or add the comment `{findings[0].comment}` to a line that is right as it is"
         raise UnfitClass(f"{facts}\n{advice}", f"a correction of {findings[0].site}", LINK, facts=facts)
 
 
