@@ -14,6 +14,8 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
     "c"  a command: 8 bytes index and 4 nonce of its session, 8 sequence, 8 lowest sequence whose answer is still
          wanted; then the command
     "p"  the same, from `Level.V0_4` on, for a pack of calls. Each of its outcomes may be as long as an answer
+    "C", "P"  the same as "c" and "p", from `Level.V0_16` on, for a command that the receiving server has rewritten. It
+         begins with 4 bytes: the CRC-32 of the command as its client sent it
     "u"  changes a user, see `txraft.sessions.users`
     "i"  a command with an idempotency key, see `txraft.sessions.idempotency`
     "j"  the same, from `Level.V0_5` on
@@ -140,12 +142,16 @@ class SessionCommand(msgspec.Struct, frozen=True, gc=False):
     An entry with a command in a session. Servers may forget the answers to sequences below `lowest`.
 
     1 <= `lowest` <= `sequence` <= `MAX_SEQUENCE`. A client may skip numbers.
+
+    :ivar checksum: the CRC-32 of the client's command, if validation has changed it. A retry may then have different
+        bytes, such as a new random id, and must still count as the same command.
     """
 
     session: Key
     sequence: int
     lowest: int
     command: bytes
+    checksum: int | None = None
     letter: ClassVar[bytes] = _IN_SESSION
 
     @classmethod
@@ -170,7 +176,10 @@ class SessionCommand(msgspec.Struct, frozen=True, gc=False):
 
     def encode(self) -> bytes:
         index, nonce = self.session
-        return _COMMAND.pack(self.letter, index, nonce, self.sequence, self.lowest) + self.command
+        if self.checksum is None:
+            return _COMMAND.pack(self.letter, index, nonce, self.sequence, self.lowest) + self.command
+        head = _COMMAND.pack(self.letter.upper(), index, nonce, self.sequence, self.lowest)
+        return head + _CHECKSUM.pack(self.checksum) + self.command
 
 
 class SessionPack(SessionCommand, frozen=True, gc=False):
@@ -179,6 +188,9 @@ class SessionPack(SessionCommand, frozen=True, gc=False):
     """
 
     letter: ClassVar[bytes] = _PACK
+
+
+_REWRITTEN = {_IN_SESSION.upper(): SessionCommand, _PACK.upper(): SessionPack}
 
 
 def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserChange:
@@ -193,6 +205,9 @@ def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserC
             return SessionCommand((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
         if kind == _PACK:
             return SessionPack((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
+        if kind in _REWRITTEN and len(data) >= (start := _COMMAND_BYTES + _CHECKSUM.size):
+            [checksum] = _CHECKSUM.unpack_from(data, _COMMAND_BYTES)
+            return _REWRITTEN[kind]((index, nonce), sequence, lowest, data[start:], checksum)
     if data[:1] in KEYED:
         return KeyedCommand.decode(data)
     if data[:1] in (_OPEN, _OPEN_CHECKED) and len(data) == 1 + _OPENING.size:
@@ -318,8 +333,9 @@ class SessionTable:
         if entry.sequence < session.lowest:
             return Failure(AnswerNotKept(f"the client has said that it doesn't need the answer to {entry.sequence}"))
         kept = session.answers.get(entry.sequence)
+        checksum = crc32(entry.command) if entry.checksum is None else entry.checksum
         if kept is not None:
-            if session.checksums is not None and session.checksums[entry.sequence] != crc32(entry.command):
+            if session.checksums is not None and session.checksums[entry.sequence] != checksum:
                 return Failure(SessionShared(id_of(entry.session), entry.sequence))
             return _outcome(kept) if kept != _PENDING else PENDING
         # Limit the distance from `lowest`, not the number of answers. Otherwise, later commands could fill the session
@@ -328,7 +344,7 @@ class SessionTable:
             return Failure(Overloaded("max_session_answers", session.max_answers))
         session.answers[entry.sequence] = _PENDING
         if session.checksums is not None:
-            session.checksums[entry.sequence] = crc32(entry.command)
+            session.checksums[entry.sequence] = checksum
         return EXECUTE
 
     def answer(self, entry: SessionCommand, result: object) -> object:

@@ -25,7 +25,7 @@ from msgspec import inspect
 from txraft.typed.values.encoding import PLAIN, Codec, classes_in, exact, parts_of, sorted_items
 from txraft.typed.values.generics import arguments_of
 from txraft.typed.values.stand_ins import Source, has_attrs
-from txraft.util.fields import is_record, names_of, post_init_name, post_init_of
+from txraft.util.fields import is_model, is_record, names_of, post_init_name, post_init_of
 from txraft.util.real_time import dt
 from txraft.util.signals import result_or
 
@@ -109,7 +109,8 @@ _NUMBERS = int, float, Decimal
 
 def may_change(kinds: Iterable[Any]) -> bool:
     """Return whether these types contain records or typed dicts, which may change. See `require_unchanged`."""
-    return any(is_record(each) or issubclass(each, dict) for each in classes_in(kinds))
+    # Decoding runs no code that could change a model's fields, and `argument_check` notices a subclass.
+    return any((is_record(each) and not is_model(each)) or issubclass(each, dict) for each in classes_in(kinds))
 
 
 def require_unchanged(title: str, codec: Codec, call: bytes, sent: Any, arrived: Any) -> None:
@@ -236,6 +237,11 @@ class ResultCodec(Codec):
         with contextlib.suppress(TypeError, ValueError, KeyError, NameError):
             return self._with_stand_ins.decode_exactly(data)
         return value
+
+    @functools.cached_property
+    def lenient(self) -> Codec:
+        """The codec for results with a container that msgspec would refuse or reorder, such as a `SortedDict`."""
+        return Codec(self._annotation, Source.RESULT if self._has_attrs else Source.STORED).with_any_containers()
 
     @functools.cached_property
     def _with_stand_ins(self) -> Codec:

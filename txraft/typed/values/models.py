@@ -61,8 +61,7 @@ def allows_extra(kind: Any) -> bool:
 
 def unset_fields(model: Any) -> list[str]:
     """Return the declared fields of a model that `exclude_unset` omits."""
-    given = model.__pydantic_fields_set__
-    return [name for name in names_of(type(model)) if name not in given]
+    return sorted(names_of(type(model)).keys() - model.__pydantic_fields_set__)
 
 
 class ModelMaker:
@@ -105,7 +104,8 @@ class ModelMaker:
 
     def _add_private(self, model: Any) -> None:
         """Let `model_post_init` set the private attributes. It gets a copy, since it has already run once."""
-        twin = model.__deepcopy__()
+        has_own = self._kind.model_post_init.__name__ != "init_private_attributes"
+        twin = model.__deepcopy__() if has_own else model
         with contextlib.suppress(Exception):
             twin.model_post_init(None)
         _set(model, "__pydantic_private__", twin.__pydantic_private__)

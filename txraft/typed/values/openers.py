@@ -20,11 +20,18 @@ from msgspec import UNSET
 
 from txraft.typed.values import forms
 from txraft.typed.values.generics import class_of, resolved
-from txraft.typed.values.models import EXTRA_FIELDS, HIDDEN_FIELDS, UNSET_FIELDS, type_behind, unset_fields
+from txraft.typed.values.models import (
+    EXTRA_FIELDS,
+    HIDDEN_FIELDS,
+    UNSET_FIELDS,
+    allows_extra,
+    type_behind,
+    unset_fields,
+)
 from txraft.typed.values.objects import is_sorted
 from txraft.typed.values.records import RECORD, ROW, family_of, field_types
 from txraft.typed.values.texts import SECRET, text_of
-from txraft.util.fields import is_model, names_of
+from txraft.util.fields import is_attrs, is_model, names_of
 
 Step = Callable[[Any], Any]
 
@@ -126,7 +133,7 @@ class _Compiler:
         steps = {class_of(each): self.compile(each) for each in members}
         if not (needed := [*filter(None, steps.values())]):
             return None
-        if len(needed) == 1:
+        if len(needed) == 1 and len(steps.keys() - {type(None)}) == 1:
             return needed[0]
 
         def open_union(value: Any) -> Any:
@@ -135,7 +142,7 @@ class _Compiler:
 
         return open_union
 
-    def _class(self, annotation: Any) -> Step:
+    def _class(self, annotation: Any) -> Step | None:
         """Return the function for a record, a named tuple or a typed dict. A caller may pass each as its form."""
         kind, steps = class_of(annotation), dict[str, Step | None]()
 
@@ -147,29 +154,52 @@ class _Compiler:
             return _row_opener([*steps.values()])(value) if _family_of(kind) == ROW else opened(value)
 
         needed: list[tuple[int, Step]] = []
-        step = _model_opener(kind, needed, open_any) if _is_model(kind) else open_any
+        step = open_any
+        if _is_model(kind):
+            step = _model_opener(kind, needed, open_any)
+        elif issubclass(kind, msgspec.Struct):
+            step = _struct_opener(kind, needed, open_any)
         # Register the function before compiling the fields, because a class may contain itself.
         self._classes.append((annotation, step))
         steps |= {name: self.compile(each) for name, each in field_types(annotation).items()}
         needed += ((place, each) for place, each in enumerate(steps.values()) if each)
-        return step
+        return step if needed or _is_model(kind) or is_attrs(kind) else None
+
+
+def _struct_opener(kind: Any, needed: list[tuple[int, Step]], otherwise: Step) -> Step:
+    """Return the fast path for the direct instances of a struct, such as a call. See `_model_opener`."""
+    names = kind.__struct_fields__
+
+    def open_struct(struct: Any) -> Any:
+        if type(struct) is not kind:
+            return otherwise(struct)
+        struct = struct.__copy__()
+        for place, step in needed:
+            if type(item := getattr(struct, names[place], None)) not in _PLAIN:
+                msgspec.structs.force_setattr(struct, names[place], step(item))
+        return struct
+
+    return open_struct
 
 
 def _model_opener(kind: Any, needed: list[tuple[int, Step]], otherwise: Step) -> Step:
     """Return the fast path for the direct instances of a model. `needed` has the fields to prepare, by position."""
-    names = [*names_of(kind)]
+    names, has_extra, all_names = [*names_of(kind)], allows_extra(kind), frozenset(names_of(kind))
     hidden: Any = [(name, Any, UNSET) for name in HIDDEN_FIELDS]
     carrier = msgspec.defstruct("Record", [*names, *hidden], eq=False)
 
     def open_model(model: Any) -> Any:
-        if type(model) is not kind or model.__pydantic_extra__ or [*(fields := model.__dict__)] != names:
+        if type(model) is not kind or (has_extra and model.__pydantic_extra__):
             return otherwise(model)
-        values, given = [*fields.values()], model.__pydantic_fields_set__
+        fields, given = model.__dict__, model.__pydantic_fields_set__
+        if [*fields] != names:
+            return otherwise(model)
+        values = [*fields.values()]
         for place, step in needed:
             if type(item := values[place]) not in _PLAIN:
                 values[place] = step(item)
         if len(given) < len(names):
-            values.append([name for name in names if name not in given])
+            values.append(sorted(all_names - given))
         return carrier(*values)
 
     return open_model
