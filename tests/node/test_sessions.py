@@ -14,9 +14,11 @@ from txraft.node.machine.state import State
 from txraft.sessions import table as sessions
 from txraft.sessions.table import (
     CHUNK_BYTES,
+    EXECUTE,
     MAX_SEQUENCE,
     Opening,
     SessionCommand,
+    SessionPack,
     SessionTable,
     decode_entry,
     id_of,
@@ -74,6 +76,17 @@ class Replica:
 
 def image(table: SessionTable) -> bytes:
     return b"".join(table.image())
+
+
+@pytest.mark.parametrize("kind", [SessionCommand, SessionPack])
+def test_a_rewritten_command_is_recognized_by_the_checksum_of_the_original(kind):
+    table = SessionTable()
+    table.open(7, Opening(1, 9, 9, True))
+    first, retry, other = (kind((7, 1), 1, 1, *each) for each in [(b"a", 5), (b"b", 5), (b"a", 6)])
+    assert decode_entry(first.encode()) == first
+    assert table.admit(first) is EXECUTE
+    table.answer(first, b"done")
+    assert table.admit(retry) == b"done" and table.admit(other).check(SessionShared)
 
 
 def test_a_repeated_command_is_not_applied_again_and_has_the_same_answer():

@@ -223,15 +223,16 @@ def with_cache():
 @pytest.mark.parametrize(
     ("kind", "value", "why"),
     [
-        (Any, Paid(), "record would arrive as a dict"),
+        (Any, Paid(), "record would arrive as a dict|has a Paid where"),
         (Any, [HOST], "an IP address"),
-        (dict[str, Any], {"a": SecretStr("1234")}, "a secret"),
+        (dict[str, Any], {"a": SecretStr("1234")}, "a secret|has a SecretStr where|name SecretStr"),
+        (tuple[Paid, Any], (Paid(), SecretStr("1234")), "a secret|has a SecretStr where"),
         (Any, deque([1]), "a deque|name deque in the annotation"),
         (Account, Account(name="a", rate=Decimal(1)), "a Decimal"),
         (list[Paid], [Paid(), Tip()], "further fields|without percent"),
         (defaultdict[str, int], defaultdict(lambda: 100), "default_factory"),
         (IPv4Address, IPv4Interface("10.0.0.1/8"), "Invalid IPv4Address"),
-        (str, SecretStr("1234"), "Expected `str`"),
+        (str, SecretStr("1234"), "Expected `str`|has a SecretStr where"),
         (Annotated[deque[int], msgspec.Meta(max_length=1)], deque([1, 2], maxlen=5), "length <= 1"),
         (Paid, Paid.model_construct(cents="many"), "Expected `int`"),
     ],
@@ -240,6 +241,14 @@ def test_a_value_that_would_change_is_refused(kind, value, why, way):
     with pytest.raises(TypeError, match=why) as caught:
         way(kind, value)
     assert "1234" not in str(caught.value)
+
+
+@pytest.mark.parametrize("kind", [Any, dict, tuple[Paid, list], Account])
+def test_a_secret_in_an_untyped_place_never_leaves_the_server(kind):
+    secret = SecretStr("1234")
+    result = {tuple[Paid, list]: (Paid(), [HOST, secret]), Account: Account(name="a", pin=secret)}.get(kind, CONTACT)
+    with pytest.raises(TypeError, match=r"annotate it there$"):
+        encode_result(signature_of(echo(int, kind)), result)
 
 
 def test_a_private_attribute_is_refused_in_an_argument_and_omitted_from_a_result():

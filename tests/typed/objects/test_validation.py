@@ -17,16 +17,18 @@ from pydantic import AfterValidator, BaseModel, Field, HttpUrl, PositiveInt, Sec
 from typing_extensions import TypedDict
 
 from tests.support.simulated_clients import Network
+from tests.support.typed_log import Log
 from txraft import Machine, command, query
 from txraft.client import protocol
 from txraft.client.driver import result_of
-from txraft.errors import ValidationError
+from txraft.core.levels import CURRENT
+from txraft.errors import Quarantined, ValidationError
 from txraft.parts import Jobs
 from txraft.testing import Cluster, InMemory
 from txraft.typed.calls.methods import encode_call, encode_valid_call, signature_of
 from txraft.typed.calls.receiving import rules_of, validated
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.values.validation import problems_in
+from txraft.typed.values.checks import problems_in
 
 
 def hashed(pin):
@@ -214,6 +216,22 @@ def test_validation_changes_nothing_else():
         encode_call(method, (Counted(10),), {})
 
 
+def test_the_result_of_a_parser_is_converted():
+    assert in_client(Annotated[list[int], pydantic.BeforeValidator(lambda text: text.split(","))], "1,2") == [1, 2]
+
+
+def test_a_failure_inside_of_a_command_reaches_the_caller_without_the_value():
+    class Door(Machine):
+        @command
+        def open(self) -> None:
+            Login(password="1234")
+
+    log = Log.of_level(CURRENT, Door)
+    assert b"1234" not in log.append(encode_call(Door.open, (), {}))
+    with pytest.raises(pydantic.ValidationError, match=r"password\n.*at least 8"):
+        log.call(Door.open)
+
+
 def test_a_default_is_not_validated():
     @query
     def page(self, size: PositiveInt = 0, pin: Pin = "", after: PositiveInt = 1) -> None: ...
@@ -382,6 +400,17 @@ def test_each_caller_is_validated_once(caller, monkeypatch):
         assert site.call(machine.transfer, *transfers) == [*map(hashed, pins)]
     assert site.call(machine.check, "1") == site.call(machine.check, "1", seen=b"") == [hashed("1")]
     assert len({each.id for each in site.transfers()}) == 40
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("machine", [Bank, LaxBank])
+def test_the_leader_validates_what_a_standby_forwards(machine):
+    site = Site(machine)
+    for name in site.cluster.servers.keys() - {site.leader}:
+        site.network.factories[name].host.why_not_serving = lambda: Quarantined(site.leader)
+    assert site.call(machine.transfer, {"amount": Decimal(1), "pin": "1"}) == [hashed("1")]
+    assert site.call(machine.check, "1") == [hashed("1")]
+    assert site.cluster.servers[site.leader].node.typed_tunnels._accepted
 
 
 @pytest.mark.gate

@@ -28,9 +28,10 @@ from txraft.typed.calls.methods import (
 )
 from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.packs import calls_in, encode_pack
+from txraft.typed.values.checks import problems_in
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.stand_ins import classes_with_fields
-from txraft.typed.values.validation import Known, problems_in, rule_ids, validator_of
+from txraft.typed.values.validation import Known, rule_ids, validator_of
 from txraft.util.fields import is_validated
 from txraft.util.signals import result_or
 

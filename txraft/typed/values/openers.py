@@ -42,18 +42,27 @@ _family_of = functools.cache(family_of)
 _is_model = functools.cache(is_model)
 
 
-def opened(value: Any, make_set: Step = frozenset, scalar: Step | None = None, is_wide: bool = True) -> Any:
+class Unnamed(TypeError):
+    """A model or a secret is in a place whose annotation doesn't name its class, so its form would arrive instead."""
+
+
+def opened(
+    value: Any, make_set: Step = frozenset, scalar: Step | None = None, is_wide: bool = True, is_named: bool = True
+) -> Any:
     """
     Prepare a value so that msgspec encodes all its fields, including the private attrs fields that it would drop.
 
     :param scalar: converts each leaf value that isn't of a basic type, such as a date. Deques stay deques then.
     :param is_wide: if False, leave alone what release 0.15 couldn't encode, since old outcomes contain that error.
+    :param is_named: if False, raise `Unnamed` for a model or a secret.
     """
 
     def inner(item: Any) -> Any:
         kind: Any = type(item)
         if kind in _PLAIN:
             return item
+        if not is_named and (_is_model(kind) or ((text := text_of(kind)) and text.is_secret)):
+            raise Unnamed(f"it has a {kind.__name__} where the annotation doesn't name that class; annotate it there")
         if _family_of(kind) == RECORD:
             return _open_record(item, {}, inner) if is_wide or not _is_model(kind) else item
         if isinstance(item, dict):
@@ -69,6 +78,10 @@ def opened(value: Any, make_set: Step = frozenset, scalar: Step | None = None, i
         return item if scalar is None else scalar(item)
 
     return value if type(value) in _PLAIN else inner(value)
+
+
+def _open_unnamed(value: Any) -> Any:
+    return value if type(value) in _PLAIN else opened(value, is_named=False)
 
 
 def _open_record(record: Any, steps: Mapping[str, Step | None], default: Step) -> Any:
@@ -97,8 +110,8 @@ def _carrier(*names: str) -> type:
 
 
 def opener_for(kind: Any) -> Step:
-    """Return a function that prepares the values of a type. It passes whatever doesn't fit the type to `opened`."""
-    return _Compiler().compile(kind) or opened
+    """Return a function that prepares the values of a type. Whatever doesn't fit the type is `opened`."""
+    return _Compiler().compile(kind) or _open_unnamed
 
 
 class _Compiler:
@@ -115,16 +128,18 @@ class _Compiler:
             return None
         if forms.members_of(kind):
             return self._union([*map(resolved, forms.alternatives_in(kind))])
-        if kind is Any or not isinstance(origin, type) or text_of(origin):
-            return opened
+        if kind is Any or not isinstance(origin, type):
+            return _open_unnamed
+        if text_of(origin):
+            return lambda value: opened(value) if isinstance(value, origin) else _open_unnamed(value)
         if _family_of(origin) in (RECORD, ROW) or hasattr(origin, "__total__"):
             return next((step for other, step in self._classes if other == kind), None) or self._class(kind)
         if not issubclass(origin, Mapping | Set | Sequence) or issubclass(origin, str | bytes | bytearray | memoryview):
-            return opened if arguments else None
+            return _open_unnamed if arguments else None
         inner = [self.compile(each) for each in arguments if each is not ...]
         if origin is tuple and arguments and ... not in arguments:
             return _row_opener(inner)
-        first, second, *_ = *inner, opened, opened
+        first, second, *_ = *inner, _open_unnamed, _open_unnamed
         if issubclass(origin, Mapping):
             return _dict_opener(first, second)
         return _deque_opener(first) if origin is deque else _sequence_opener(first)
@@ -138,7 +153,7 @@ class _Compiler:
 
         def open_union(value: Any) -> Any:
             own = (steps[base] for base in type(value).__mro__ if base in steps)
-            return (steps.get(type(value)) or next(own, None) or opened)(value)
+            return (steps.get(type(value)) or next(own, None) or _open_unnamed)(value)
 
         return open_union
 
@@ -148,10 +163,10 @@ class _Compiler:
 
         def open_any(value: Any) -> Any:
             if _family_of(type(value)) == RECORD:
-                return _open_record(value, steps, opened)
+                return _open_record(value, steps, _open_unnamed)
             if isinstance(value, dict):
-                return {key: (steps.get(key) or opened)(item) for key, item in value.items()}
-            return _row_opener([*steps.values()])(value) if _family_of(kind) == ROW else opened(value)
+                return {key: (steps.get(key) or _open_unnamed)(item) for key, item in value.items()}
+            return _row_opener([*steps.values()])(value) if _family_of(kind) == ROW else _open_unnamed(value)
 
         needed: list[tuple[int, Step]] = []
         step = open_any
@@ -208,7 +223,7 @@ def _model_opener(kind: Any, needed: list[tuple[int, Step]], otherwise: Step) ->
 def _sequence_opener(of_item: Step | None) -> Step:
     def open_sequence(value: Any) -> Any:
         if type(value) not in _SEQUENCES:
-            return opened(value)
+            return _open_unnamed(value)
         return value if of_item is None else type(value)(map(of_item, value))
 
     return open_sequence
@@ -229,7 +244,7 @@ def _deque_opener(of_item: Step | None) -> Step:
 def _dict_opener(of_key: Step | None, of_value: Step | None) -> Step:
     def open_dict(value: Any) -> Any:
         if not isinstance(value, dict):
-            return opened(value)
+            return _open_unnamed(value)
         if type(value) is dict and not (of_key or of_value):
             return value
         # msgspec would ignore the order of an `OrderedDict` or a `SortedDict`.
@@ -244,7 +259,7 @@ def _dict_opener(of_key: Step | None, of_value: Step | None) -> Step:
 def _row_opener(steps: list[Step | None]) -> Step:
     def open_row(value: Any) -> Any:
         if not isinstance(value, list | tuple) or len(value) != len(steps):
-            return opened(value)
+            return _open_unnamed(value)
         return tuple(step(item) if step else item for step, item in zip(steps, value, strict=True))
 
     return open_row
