@@ -51,9 +51,10 @@ from txraft.typed.values.encoding import MAX_DEPTH, nodes_in
 from txraft.typed.values.forms import mark_of
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.stand_ins import MADE, Source, convert, has_attrs
-from txraft.typed.values.texts import SECRET, text_of
+from txraft.typed.values.texts import text_of
 from txraft.typed.values.types import is_inexact
 from txraft.util.duplicates import DuplicateName
+from txraft.util.masking import SECRET
 from txraft.util.real_time import dt
 from txraft.util.records import record_of
 

@@ -22,8 +22,9 @@ from msgspec import UNSET
 from txraft.typed.values import forms
 from txraft.typed.values.generics import class_of, resolved
 from txraft.typed.values.models import EXTRA_FIELDS, UNSET_FIELDS, ModelMaker
-from txraft.typed.values.texts import ADDRESSES, SECRET, text_of
+from txraft.typed.values.texts import ADDRESSES, text_of
 from txraft.util.fields import fields_of, names_of
+from txraft.util.masking import SECRET
 
 Build = Callable[[Any], Any]
 Tag = tuple[str, Any] | None

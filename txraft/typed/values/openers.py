@@ -30,16 +30,17 @@ from txraft.typed.values.models import (
 )
 from txraft.typed.values.objects import is_sorted
 from txraft.typed.values.records import RECORD, ROW, family_of, field_types
-from txraft.typed.values.texts import SECRET, text_of
+from txraft.typed.values.texts import text_of
 from txraft.util.fields import is_attrs, is_model, names_of
+from txraft.util.masking import SECRET
 
 Step = Callable[[Any], Any]
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCES = list, tuple, set, frozenset
 
-_family_of = functools.cache(family_of)
-_is_model = functools.cache(is_model)
+_family_of: Callable[[Any], str] = functools.cache(family_of)
+_is_model: Callable[[Any], bool] = functools.cache(is_model)
 
 
 class Unnamed(TypeError):
@@ -169,7 +170,7 @@ class _Compiler:
             return _row_opener([*steps.values()])(value) if _family_of(kind) == ROW else _open_unnamed(value)
 
         needed: list[tuple[int, Step]] = []
-        step = open_any
+        step: Step = open_any
         if _is_model(kind):
             step = _model_opener(kind, needed, open_any)
         elif issubclass(kind, msgspec.Struct):

@@ -2,6 +2,8 @@
 The immutable types that are sent and stored as their text: those of `ipaddress`, and pydantic's URLs and secrets.
 
 It never imports pydantic. An object is rebuilt without pydantic's validation, so an update can't make it unreadable.
+
+A secret is sent as a map with the only key `txraft.util.masking.SECRET`, so that a tool can hide it without the class.
 """
 
 from __future__ import annotations
@@ -15,9 +17,6 @@ from operator import methodcaller
 from typing import Any, NamedTuple
 
 ADDRESSES = tuple(getattr(ipaddress, f"IPv{n}{it}") for n in (4, 6) for it in ("Address", "Network", "Interface"))
-
-SECRET = "txraft_secret"
-"""A secret is sent as a map with only this key, so that a tool can hide it in a log entry without knowing the class."""
 
 
 class Text(NamedTuple):
@@ -36,9 +35,7 @@ class Text(NamedTuple):
     is_secret: bool = False
 
 
-@functools.lru_cache(4096)
-def text_of(kind: Any) -> Text | None:
-    """Return how the objects of a class are converted, or None if they aren't sent and stored as text."""
+def _text_of(kind: Any) -> Text | None:
     if kind in ADDRESSES:
         return Text(kind.__name__, str, str, kind)
     if not isinstance(kind, type) or kind.__module__ not in _MODULES:
@@ -50,6 +47,9 @@ def text_of(kind: Any) -> Text | None:
         return Text(name, str, str, functools.partial(_url, kind))
     return None
 
+
+text_of: Callable[[Any], Text | None] = functools.lru_cache(4096)(_text_of)
+"""Returns how the objects of a class are converted, or None if they aren't sent and stored as text."""
 
 _MODULES = "pydantic.networks", "pydantic.types"
 
