@@ -8,7 +8,14 @@ import pytest
 
 from tests.support.typed_log import Log
 from txraft.core.levels import CURRENT
+from txraft.errors import UnsafeCode
+from txraft.source_check.check import require_safe
+from txraft.testing import InMemory
 from txraft.typed.lint.commands import findings_in_class
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.advice import UnfitClass
+from txraft.typed.versions.atomicity import require_fitting_rule
+from txraft.typed.versions.schemas import follow, schema_of
 
 pytestmark = pytest.mark.gate
 
@@ -390,3 +397,14 @@ def test_a_query_may_fill_a_cache_that_getstate_leaves_out(load):
     log.ask(machine.step, "ann", 1)
     assert log.replica.machine.box.extra == {"ann": 1}
     assert (log.replica.digest(lambda count: None), [*log.replica.snapshot()]) == before
+
+
+def test_an_unstorable_value_is_refused_in_new_and_in_edited_code_but_not_in_the_active_code(load):
+    machine = load({"app.py": STORING["a lambda"][0]})
+    active = follow(None, schema_of(machine), CURRENT)
+    with pytest.raises(UnsafeCode, match=r"MAIN\.step stores a function"):
+        InMemory(machine)
+    with pytest.raises(UnfitClass, match=r"MAIN\.step stores a function"):
+        require_fitting_rule(machine, active, is_restore=False, is_edit=True)
+    assert require_safe(TypedStateMachine(machine), is_new=False) == []
+    require_fitting_rule(machine, active, is_restore=False, is_edit=False)
