@@ -27,6 +27,7 @@ from txraft.typed.values.records import OBJECT, RECORD, family_of
 from txraft.typed.versions.advice import Misfit, Need
 from txraft.typed.versions.migration import Migration, lineage_of
 from txraft.typed.versions.schemas import Schema, stored_types
+from txraft.typed.versions.stored_classes import class_record_of
 from txraft.typed.versions.stored_values import classes_of
 from txraft.util.fields import post_init_name
 from txraft.util.records import record_of
@@ -94,7 +95,8 @@ def _stored_records(machine: Any, active: Mapping[str, Schema]) -> Iterator[type
         holds_any |= any(family_of(kind) == OBJECT for kind in classes_in(held))
         named = classes_in(types_in(part))
         others = Classes(part.machine, named).undeclared_records()
-        others |= {kind for kind in classes_of(machine).values() if family_of(kind) == RECORD} - {*named}
+        reached = (kind for kind in classes_of(machine).values() if family_of(kind) == RECORD and kind not in named)
+        others.update(kind for kind in reached if class_record_of(kind).fields)
         yield from (kind for kind in sorted(others, key=repr) if holds_any or issubclass(kind, (*declared,)))
 
 

@@ -25,7 +25,7 @@ from txraft.typed.versions.edits import (
     ON_PLAIN_CLASSES,
     edited_classes,
     lost_fields,
-    missing_classes,
+    may_fail_to_restore,
     require_same_fields,
     require_sound_edit,
     swapped_classes,
@@ -114,7 +114,7 @@ def _check_objects(lineage: Lineage, schemas: Mapping[str, Schema], is_backup: b
     running = lineage.class_for(schemas)
     edits = [each for found in edited_classes(running, schemas, is_backup).values() for each in found]
     of_records = lost_fields(running, schemas, is_backup), *swapped_classes(running, schemas).values()
-    if not (edits or any(of_records) or missing_classes(running, schemas)):
+    if not (edits or any(of_records) or may_fail_to_restore(running, schemas)):
         return []
     try:
         with load() as replica:

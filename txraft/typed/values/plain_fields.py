@@ -67,7 +67,7 @@ def plain_fields_of(kind: type) -> PlainFields:
             methods[name] += (_usage_of(each, 0) for each in _functions_in(member, set()))
     usages = _with_callees([each for group in methods.values() for each in group], {})
     # A property's setter stores its value under a different name.
-    computed = {name for name, each in members.items() if inspect.isdatadescriptor(each) and not _is_slot(each)}
+    computed = {name for name, each in members.items() if hasattr(type(each), "__set__") and not _is_slot(each)}
     names = {name for each in usages for name in each.stores} | {name for name in members if _is_slot(members[name])}
     assigned = sorted(name for name in names - computed if not name.endswith("__"))
     constructors = _with_callees(methods["__init__"], methods)
@@ -109,9 +109,10 @@ def _is_slot(member: object) -> bool:
     return type(member) is types.MemberDescriptorType
 
 
-def _is_constant(value: object) -> bool:
+def _is_constant(value: Any) -> bool:
     kind: Any = type(value)
-    if isinstance(value, tuple | frozenset):
+    # `isinstance` would evaluate a lazy proxy.
+    if issubclass(kind, tuple | frozenset):
         return all(map(_is_constant, value))
     # By convention, only immutable objects are hashed by their value.
     is_value = kind.__hash__ not in (None, object.__hash__) and not callable(value)
@@ -121,14 +122,14 @@ def _is_constant(value: object) -> bool:
 # -- methods
 
 
-def _functions_in(member: object, seen: set[int]) -> Iterator[types.FunctionType]:
+def _functions_in(member: Any, seen: set[int]) -> Iterator[types.FunctionType]:
     """Yield the functions that a class attribute may call with `self`: itself, and those that it wraps."""
     kind = type(member)
     if id(member) in seen or issubclass(kind, staticmethod | classmethod | type):
         return
     seen.add(id(member))
     inner: list[object] = []
-    if isinstance(member, types.FunctionType):
+    if kind is types.FunctionType:
         if not (is_stdlib(module := str(member.__globals__.get("__name__"))) or is_framework(module)):
             yield member
         inner += [vars(member).get("__wrapped__"), *_wrapped_by(member)]
@@ -244,8 +245,8 @@ class _Usage:
         passed: list[int | str] = [number for number, each in enumerate(call.args) if self._is_owner(each)]
         passed += (each.arg for each in call.keywords if each.arg and self._is_owner(each.value))
         if passed:
-            callee = self._resolved(call.func)
-            functions = _functions_in(callee.__func__ if isinstance(callee, staticmethod) else callee, set())
+            callee: Any = self._resolved(call.func)
+            functions = _functions_in(callee.__func__ if type(callee) is staticmethod else callee, set())
             self.callees += ((each, parameter) for each in functions for parameter in passed)
 
     def _resolved(self, node: ast.expr) -> object:
@@ -288,7 +289,8 @@ def type_names(kind: Any, factory: object = None) -> set[str]:
 
     `factory` is the first argument of a `defaultdict`, and ignored for other classes.
     """
-    if not issubclass(type(kind), type) or issubclass(kind, enum.Enum) or kind is type:
+    # `threading.Lock` is a class only from Python 3.13 on.
+    if not issubclass(type(kind), type) or issubclass(kind, enum.Enum) or kind is type or kind.__module__ == "_thread":
         return set()
     if kind in (bool, int, float):
         return {"number"}

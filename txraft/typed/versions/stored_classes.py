@@ -17,6 +17,7 @@ A field that keeps its default isn't removed. So a release can go back to its ol
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 from collections import deque
@@ -63,14 +64,16 @@ class ClassRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 @functools.cache
 def class_record_of(kind: type) -> ClassRecord:
     """Describe a class that has a family."""
-    if (family := family_of(kind)) == OBJECT:
-        fields, has_setstate = plain_fields_of(kind), hasattr(kind, "__setstate__")
-        return ClassRecord(OBJECT, [*fields.assigned], fields.initial, sorted(defaults_of(kind)), has_setstate)
-    try:
-        names, others = (sorted(names_of(kind)), attribute_names(kind)) if family == RECORD else ([], [])
-    except NameError:
-        names, others = [], []  # A model with an undefined annotation has no objects.
-    return ClassRecord(MODEL if is_model(kind) else family, names, others=others)
+    family = MODEL if is_model(kind) else family_of(kind)
+    # Most classes in the user's modules are never state, and those of a framework may fail in any way when they are
+    # inspected, as does a model with an undefined annotation.
+    with contextlib.suppress(Exception):
+        if family == OBJECT:
+            fields, has_setstate = plain_fields_of(kind), hasattr(kind, "__setstate__")
+            return ClassRecord(OBJECT, [*fields.assigned], fields.initial, sorted(defaults_of(kind)), has_setstate)
+        if family in (RECORD, MODEL):
+            return ClassRecord(family, sorted(names_of(kind)), others=attribute_names(kind))
+    return ClassRecord(family)
 
 
 class Edit(NamedTuple):
@@ -102,7 +105,7 @@ def edits_of(old: ClassRecord, kind: type, with_removals: bool = True) -> list[E
     if old.family != new.family:
         was, now = (_TITLES.get(each.family, f"an {each.family}") for each in (old, new))
         return [Edit(f"`{title}` was {was}, and is now {now}", "Undo this edit")] if old.family in _TITLES else []
-    if new.family != OBJECT:
+    if new.family != OBJECT or new == old:
         return []
     if old.has_setstate != new.has_setstate:
         # A migration reads the attributes of an object that has no state of its own.
