@@ -414,9 +414,9 @@ def local_record():
     ("value", "why"),
     [
         ({"a": [range(3)]}, r"Store.value has the range range\(0, 3\), which no snapshot can hold; assign a number"),
-        (local_record(), r"Store.value has the Hidden Hidden\(x=1\), .*; name its class in an annotation"),
+        (local_record(), r"Store.value has an instance of Hidden, .*; name its class in an annotation"),
         (collections.defaultdict(lambda: 0), "the function .*; give the defaultdict a class"),
-        ([route := Route([]), frozenset([route])], "the Route .*; it is in a frozenset and elsewhere"),
+        ([route := Route([]), frozenset([route])], "an instance of Route, .*; it is in a frozenset and elsewhere"),
     ],
 )
 def test_a_value_that_cannot_be_stored_is_named(value, why):

@@ -32,7 +32,7 @@ class Record:
     :ivar derived: the fields whose default depends on other fields.
     :ivar validated: the fields whose validator the constructor runs.
     :ivar slots: the attributes that aren't in `__dict__`.
-    :ivar cached: the attributes that only hold the result of a `cached_property`.
+    :ivar cached: the attributes that aren't stored, such as the result of a `cached_property`.
     :ivar is_value: whether the class is frozen and compares by value, so that an object's identity doesn't matter.
     """
 
@@ -53,6 +53,8 @@ class Record:
         }
         self.cached = {name for name, value in members.items() if isinstance(value, functools.cached_property)}
         self.cached |= {*caches, "__orig_class__"}  # `Box[int](...)` sets `__orig_class__`.
+        if self.is_model:
+            self.cached |= {*MODEL_SLOTS} - self.slots.keys()  # A `RootModel` may have these in its `__dict__`.
         self.has_dict = kind.__dictoffset__ != 0
         self._post_init = post_init_name(kind)
         self.has_post_init = self._post_init in members and not self.is_model
@@ -202,7 +204,7 @@ class Record:
     ) -> None:
         """Complete pydantic models with the results of `given_in`, `extras_of` and `private_in`."""
         for name, values in zip(MODEL_SLOTS, (given, extras, private), strict=True):
-            if name in self.slots:
+            if name in self.slots or (values is private and self.kind.__private_attributes__):
                 self.set(models, name, values)
 
     def derive(self, records: Sequence[object], kept: Sequence[str], may_fail: bool = False) -> None:

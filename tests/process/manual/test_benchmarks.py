@@ -219,3 +219,9 @@ def test_the_benchmark_of_transactions_gives_a_ratio():
     command = [sys.executable, "-m", "benchmarks.hot_path.transactions", "deposit", "order", "--turns=2", "--against=."]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert re.findall(r"(?m)^(\w+) +[\d.]+ times", output) == ["deposit", "order"]
+
+
+def test_the_benchmark_of_stored_objects_gives_ratios():
+    command = [sys.executable, "-m", "benchmarks.hot_path.stored_objects", "--count=2000", "--turns=1"]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert re.findall(r"(?m)^(\w+) .* model +[\d.]+ +plain", output) == ["write", "read", "digest"]

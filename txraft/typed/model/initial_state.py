@@ -66,7 +66,7 @@ class InitialState:
         for kind in filter(is_object, declared):
             classes = Classes(self._machine, declared)
             if why := why_unstorable(kind) if classes.name_of(kind) else classes.why_unnamed(kind):
-                raise TypeError(f"no snapshot can hold a {kind.__name__}; {why}")
+                raise TypeError(f"no snapshot can hold objects of {kind.__name__}; {why}")
 
     def _store_whole(self) -> list[str]:
         """Prepare the copies of the values that an encoding would change. Return the attributes that have no other."""

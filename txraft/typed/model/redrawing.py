@@ -12,7 +12,8 @@ from typing import Any
 
 from txraft.typed.model.machine import ARGUMENTS, Machine, Unsaved, attributes_of, part_types
 from txraft.typed.model.scope import drawing_from, entered
-from txraft.typed.values.encoding import Codec
+from txraft.typed.snapshots.digest import digest_of
+from txraft.typed.values.encoding import Codec, is_state_only
 
 
 def redraw(part: Machine, kind: Any) -> None:
@@ -27,9 +28,14 @@ def redraw(part: Machine, kind: Any) -> None:
     _replace_unchanged(part, public, type(part)(*args, **kwargs), kind)
 
 
+def _digest(value: object) -> bytes:
+    return digest_of(value, lambda count: None)
+
+
 def _replace_unchanged(part: Machine, before: Machine, after: Machine, kind: Any) -> None:
     for name, each in attributes_of(kind, is_part=True).items():
-        own, old, encode = vars(part)[name], vars(before)[name], Codec(each).encode
+        own, old = vars(part)[name], vars(before)[name]
+        encode = _digest if is_state_only(each) else Codec(each).encode
         # A record may have no `__eq__`, and the encoding of a set depends on its order.
         if own == old or encode(own) == encode(old):
             vars(part)[name] = copy.deepcopy(vars(after)[name])

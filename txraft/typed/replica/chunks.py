@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, NamedTuple
@@ -87,6 +88,11 @@ def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iter
     head = heads.encode((*running.machine._position, version.active, *later))
     rows = version.transactions.store.freeze().chunks() if version.transactions is not None else ()
     image = image_under(running.kind, version.active)
+    if version.active is None and not version.is_current:
+        # No restore reads the initial state, so it doesn't matter if the format of release 0.2 can't hold it.
+        with contextlib.suppress(TypeError, ValueError):
+            return iter([head, *_chunks_of_0_2(running, state)])
+        return iter([head])
     return chain([head], rows, image.write(state) if version.is_current else _chunks_of_0_2(running, state))
 
 

@@ -8,7 +8,7 @@ a fixed budget per command allows. In between, a sample of what the command has 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, islice
 from types import BuiltinMethodType, MethodType
 from typing import TYPE_CHECKING, Any
@@ -129,9 +129,18 @@ def _new_values(target: Any, place: Any) -> list[Any]:
     if isinstance(target, list | deque | set) or is_sorted(type(target)):
         if len(target) <= _FEW_ITEMS or isinstance(target, set):
             return [*islice(target, _FEW_ITEMS)]
-        is_index = type(place) is int and -len(target) <= place < len(target)
-        return [*islice(target, _END_ITEMS), *islice(reversed(target), _END_ITEMS), target[place if is_index else 0]]
+        return [*islice(target, _END_ITEMS), *islice(reversed(target), _END_ITEMS), *_items_near(target, place)]
     return [target] if family_of(type(target)) in (RECORD, OBJECT) else []
+
+
+def _items_near(items: Any, place: Any) -> Iterator[Any]:
+    """Yield the item at the index in `place`, if it has one, and its ancestors, where `heappush` may have moved it."""
+    index = place[0] if type(place) is tuple and place else place
+    if type(index) is int and -len(items) <= index < len(items):
+        index %= len(items)
+        while index >= 0:
+            yield items[index]
+            index = (index - 1) >> 1
 
 
 def _has_key(mapping: dict[Any, Any], key: object) -> bool:

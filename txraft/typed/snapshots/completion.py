@@ -9,32 +9,13 @@ from __future__ import annotations
 
 import functools
 import gc
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import compress, repeat
 from typing import Any, NamedTuple
 
-from txraft.typed.snapshots.scalars import SCALARS
-from txraft.typed.values.encoding import PLAIN
-from txraft.typed.values.objects import is_sorted, set_state, without
+from txraft.typed.values.objects import Changes, filler_of, is_sorted, set_state, without
 from txraft.typed.values.records import OBJECT, RECORD, family_of
-
-
-def filler_of(kind: Any) -> Callable[[Any, Iterable[Any]], None]:
-    """Return the function that appends items, or pairs of a key and a value, to a container of this class."""
-    if is_sorted(kind) and not issubclass(kind, dict):
-        return _fill_sorted_set if kind.__name__ == "SortedSet" else kind.update  # type: ignore[no-any-return]
-    # `Counter.update` would count the pairs.
-    return dict.update if kind is Counter else getattr(kind, "extend", None) or kind.update  # type: ignore[no-any-return]
-
-
-def _fill_sorted_set(container: Any, items: Iterable[Any]) -> None:
-    items = [*items]
-    if {*map(type, items)} <= PLAIN | {*SCALARS}:
-        container.update(items)
-        return
-    # `update` would order objects by their hashes if neither is less than the other.
-    deque(map(container.add, items), 0)
 
 
 class _Leaving(NamedTuple):
@@ -54,15 +35,15 @@ class Completion:
         self.is_ordered = False
         # Each incomplete value with its missing data, by its `id`.
         self._items: dict[int, tuple[Any, list[Any]]] = {}
-        self._states: dict[int, tuple[Any, Any, set[str]]] = {}
+        self._states: dict[int, tuple[Any, Any, Changes]] = {}
 
     def add_items(self, container: Any, items: Iterable[Any]) -> None:
         """Append items to a container later. For a dict, they are pairs."""
         self._items.setdefault(id(container), (container, []))[1].extend(items)
 
-    def add_states(self, objects: list[Any], states: list[Any], unknown: set[str]) -> None:
-        """Call `set_state` for these objects later. Omit the `unknown` attributes from each state that is a dict."""
-        self._states.update(zip(map(id, objects), zip(objects, states, repeat(unknown)), strict=True))
+    def add_states(self, objects: list[Any], states: list[Any], changes: Changes) -> None:
+        """Call `set_state` for these objects later."""
+        self._states.update(zip(map(id, objects), zip(objects, states, repeat(changes)), strict=True))
 
     def finish(self) -> None:
         """Complete everything."""
@@ -96,8 +77,10 @@ class Completion:
 
     def _complete(self, value: Any) -> None:
         if id(value) in self._states:
-            _, state, unknown = self._states.pop(id(value))
-            set_state(value, without(state, unknown) if unknown else state)
+            _, state, changes = self._states.pop(id(value))
+            set_state(value, without(state, changes.unknown) if changes.unknown else state)
+            for name, default in changes.defaults.items():
+                vars(value).setdefault(name, default)
         elif id(value) in self._items:
             # In a cycle, a key may still be waiting for this container. But it needs its state to be hashed.
             keys = self._keys(value) if self._states else []

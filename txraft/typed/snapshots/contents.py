@@ -324,7 +324,7 @@ class _Record(_Attributes):
             self._watch_fields([record])
         if self._get_all:
             try:
-                return self._get_all(record)  # type: ignore[no-any-return]
+                return self._get_all(record)
             except AttributeError:
                 self._get_all = None  # A field is unset, probably in other records too, and exceptions are slow.
         return [getattr(record, name, None) for name in self._names]

@@ -174,7 +174,7 @@ def of_plain(value: Any) -> bytes:
 
 def of_scalar(value: Any) -> bytes:
     """Return the digest encoding of any scalar, including instances of subclasses."""
-    if (text := text_of(type(value))) is not None:
+    if (text := text_of(value.__class__)) is not None:
         # Always hash the text, because a short digest is kept verbatim, and logs store digests.
         return encode((text.name, _hash(of_plain(text.to_plain(value)))))
     if type(value) in LOCKS:

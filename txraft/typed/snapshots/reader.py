@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import defaultdict, deque
 from collections.abc import Generator, Iterator
 from itertools import islice, repeat
@@ -10,14 +11,24 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from txraft.errors import WrongVersion
-from txraft.typed.snapshots.completion import Completion, filler_of
+from txraft.typed.snapshots.completion import Completion
 from txraft.typed.snapshots.conversion import OldMember, reencoded, replace_enums
 from txraft.typed.snapshots.scalars import OF_PLAIN, UNDO_ADVICE, members_of
 from txraft.typed.snapshots.storable import CONTAINERS, FACTORIES, LOCK, MODEL, STATE, TEXT
 from txraft.typed.values.encoding import PLAIN, classes_in, is_state_only
-from txraft.typed.values.objects import LOCK_FACTORIES, SORTED, PlainObject, is_sorted, object_of, sorted_class
+from txraft.typed.values.objects import (
+    LOCK_FACTORIES,
+    SORTED,
+    Changes,
+    PlainObject,
+    filler_of,
+    is_sorted,
+    object_of,
+    sorted_class,
+)
 from txraft.typed.values.records import ENUM, OBJECT, RECORD, ROW, Incomplete, complete_all
 from txraft.typed.values.texts import text_named
+from txraft.util.fields import is_model
 from txraft.util.records import private_factories, record_of
 
 if TYPE_CHECKING:
@@ -29,6 +40,7 @@ LENGTH_BYTES = 8
 _FACTORY = "factory"
 """Stands for the family of a `default_factory`, which is a record or a plain class."""
 
+_NO_CHANGES = Changes(set(), set(), {})
 _decode = msgspec.msgpack.Decoder().decode
 
 Reading = Generator[None, list[Any], list[Any]]
@@ -66,10 +78,21 @@ class Reader:
         """
         Decode the next chunk of the snapshot.
 
-        :raises ValueError: the chunk is damaged, or refers to a class that the machine doesn't have.
+        :raises ValueError: the chunk is damaged.
+        :raises WrongVersion: it doesn't fit the machine's classes.
         """
+        self._data += chunk
+        # Collect garbage only between chunks, or the collector would take half of the time, and more for models.
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            self._read_pieces()
+        finally:
+            if was_enabled:
+                gc.enable()
+
+    def _read_pieces(self) -> None:
         data = self._data
-        data += chunk
         while (stop := LENGTH_BYTES + int.from_bytes(data[:LENGTH_BYTES])) <= len(data):
             try:
                 self._steps.send(_decode(data[LENGTH_BYTES:stop]))
@@ -192,7 +215,7 @@ class Reader:
         if code == LOCK:
             return [LOCK_FACTORIES[first]() for _ in range(rest[0])]
         if code == MODEL:
-            return (yield from self._models(self._class(RECORD, first), *rest))
+            return (yield from self._models(_checked(self._class(RECORD, first), is_a_model=True), *rest))
         if code in (OBJECT, STATE):
             self._late.is_ordered = True
             return (yield from (self._objects if code == OBJECT else self._states)(self._class(OBJECT, first), *rest))
@@ -203,7 +226,7 @@ class Reader:
             return list(rest[0]) if kind is None else members_of(kind, rest[0])
         if code == ROW:
             return [*map(tuple.__new__, repeat(kind or tuple), map(islice, repeat(iter((yield))), rest[0]))]
-        return (yield from self._records(kind, *rest))
+        return (yield from self._records(_checked(kind, is_a_model=False), *rest))
 
     def _class(self, family: str, name: str) -> Any:
         """
@@ -215,7 +238,7 @@ class Reader:
         kind = (find(RECORD, name) or find(OBJECT, name)) if family == _FACTORY else find(family, name)
         if kind is None and not self._may_lack_classes:
             missing = f"the snapshot has a {name}, and {self._image.name} has no such class"
-            if family == OBJECT:
+            if self._classes.is_wide:
                 raise WrongVersion(f"{missing}. {UNDO_ADVICE}")
             raise ValueError(f"{missing}; add it again")
         return kind
@@ -323,7 +346,7 @@ class Reader:
         if kind is None:
             return (yield from self._as_dicts(size, True, names))
         about = object_of(kind)
-        unknown, defaults = self._changes(about, optional, names)
+        unknown, _, defaults = self._changes(about, optional, names)
         for name in () if about.has_dict else sorted({*names} - unknown - about.slots.keys()):
             raise WrongVersion(f"a stored {kind.__name__} has the attribute {name}, but no such slot. {UNDO_ADVICE}")
         objects = self._numbered(about.make(size, names if size > 1 else ()))
@@ -332,27 +355,28 @@ class Reader:
             if name not in unknown:
                 about.set(objects, name, values)
         for name, default in defaults.items():
-            about.set(objects, name, repeat(default))
+            about.set(() if name in names else objects, name, repeat(default))
         return objects
 
     def _states(self, kind: Any, size: int, optional: list[str]) -> Reading:
         if kind is None:
             return (yield from self._as_dicts(size, True, [STATE]))
         objects = self._numbered(object_of(kind).make(size))
-        self._late.add_states(objects, (yield), self._changes(object_of(kind), optional, [])[0])
+        self._late.add_states(objects, (yield), self._changes(object_of(kind), optional, []))
         return objects
 
-    def _changes(self, about: PlainObject, optional: list[str], stored: list[str]) -> tuple[set[str], dict[str, Any]]:
-        """
-        Return the attributes that only a writer with a newer version knows, and those that a newer `__init__` adds.
+    def _changes(self, about: PlainObject, optional: list[str], stored: list[str]) -> Changes:
+        changes = _NO_CHANGES if optional == about.optional else about.changes_since(optional)
+        self.has_added_fields |= not changes.added.issubset(stored)
+        return changes
 
-        The latter come with their defaults. A server that has replayed the objects' creation has them in `vars`, too.
-        """
-        if optional == about.optional:
-            return set(), {}
-        unknown, added, defaults = about.changes_since(optional)
-        self.has_added_fields |= bool(added - {*stored})
-        return unknown, {name: value for name, value in defaults.items() if name not in stored}
+
+def _checked(kind: Any, is_a_model: bool) -> Any:
+    """Return the class of stored records, unless it has become a pydantic model, or has stopped being one."""
+    if isinstance(kind, type) and is_model(kind) != is_a_model:
+        was, now = ("is a", "no longer is") if is_a_model else ("is no", "is one now")
+        raise WrongVersion(f"a stored {kind.__name__} {was} pydantic model, but its class {now}. {UNDO_ADVICE}")
+    return kind
 
 
 def _reads_keys(kind: type, keys: list[Any]) -> bool:

@@ -35,7 +35,8 @@ class SetOrder:
     """
 
     def __init__(self, roots: Iterable[object], shape_of: Callable[[type], Shape | None]) -> None:
-        self._roots, self._shape_of = [*roots], shape_of
+        self._roots: list[Any] = [*roots]
+        self._shape_of = shape_of
         # With each outline is its value, since `__getstate__` returns new objects, whose `id` must not be reused.
         self._outlines: dict[tuple[int, int], tuple[bytes, object]] = {}
 
@@ -83,6 +84,7 @@ class SetOrder:
         """Number all references in the state, and return the numbers of those to each value, by its `id`."""
         places: dict[int, list[int]] = defaultdict(list)
         numbers, waiting, sets, seen = count(), deque(self._roots), deque[Any](), dict[int, object]()
+        value: Any
         while waiting or sets:
             if not waiting:
                 # Enter a set last, when most of its items have places that tell them apart.

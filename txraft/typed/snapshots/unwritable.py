@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import reprlib
+from typing import Any
 
 from txraft.typed.values.objects import NO_KEY, is_object
 from txraft.typed.values.substitutes import package_of
@@ -21,25 +22,29 @@ class NotStorable(Unwritable):
     """A value can't be stored in a snapshot. The message shows the value, and says what to do instead."""
 
     def __init__(self, value: object, advice: str = "") -> None:
-        super().__init__(f"{shown(value)}, which no snapshot can hold; {advice or _advice_for(value)}")
+        super().__init__(f"{_described(value)}, which no snapshot can hold; {advice or _advice_for(value)}")
 
 
 class _Discreet(reprlib.Repr):
-    """Omits what may contain a secret: the `repr` of a plain object, even as a method's `self`, and a URL."""
+    """Omits what may contain a secret: the `repr` of a plain object, and a URL."""
 
     def repr_instance(self, value: object, level: int) -> str:
-        kind = type(value)
-        if inspect.isroutine(value):
-            return str(getattr(value, "__qualname__", "..."))
+        kind: Any = type(value)
         is_url = (text := text_of(kind)) is not None and text.name.startswith("pydantic.")
-        return (
-            "(...)" if is_url or is_object(kind) or kind is functools.partial else super().repr_instance(value, level)
-        )
+        return "(...)" if is_url or is_object(kind) else super().repr_instance(value, level)
 
 
 def shown(value: object) -> str:
     """Format a value and its type for an error message, abbreviating a large value."""
     return f"the {type(value).__name__} {_Discreet().repr(value)}"
+
+
+def _described(value: object) -> str:
+    """Name a value that can't be stored. Its `repr` may show anything that it leads to, such as a password."""
+    kind = type(value)
+    if inspect.isroutine(value) or isinstance(value, type):
+        return f"the {'class' if isinstance(value, type) else kind.__name__} {getattr(value, '__qualname__', '')}"
+    return shown(value) if kind is range else f"an instance of {kind.__name__}"
 
 
 def _advice_for(value: object) -> str:

@@ -216,7 +216,8 @@ class Writer:
         return shared or (column, [about.get(values, each, dicts) for each in keys])
 
     def _models(self, about: Record, name: str, values: list[Any]) -> Column:
-        dicts, private = [*map(vars, values)], private_in(values)
+        dicts: list[Any] = [*map(vars, values)]
+        private = private_in(values)
         layouts, private_layouts = _layouts(about, dicts), _layouts(about, private)
         if len({*layouts}) > 1 or len({*private_layouts}) > 1:
             # `_layouts` returns a single layout if all are the same.
@@ -271,7 +272,7 @@ class Writer:
         """Return whether a reader has all that an object leads to, as soon as it has read the object's column."""
         waiting, seen = [start], set()
         while waiting:
-            kind = type(value := waiting.pop())
+            kind: Any = type(value := waiting.pop())
             if kind in PLAIN or id(value) in seen:
                 continue
             seen.add(id(value))

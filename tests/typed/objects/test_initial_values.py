@@ -1,0 +1,207 @@
+"""Each machine starts with its own exact copy of the initial values."""
+
+from collections import Counter, OrderedDict, defaultdict, deque
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import pytest
+from packaging.specifiers import SpecifierSet
+from sortedcontainers import SortedDict, SortedList, SortedSet
+
+from tests.support.typed_log import Log
+from tests.typed.objects.stored import VALUES, Bag, Line, Node, Point, Quota, changed, described, restored
+from tests.typed.objects.test_snapshots import Reduced
+from txraft import Machine, migration, query
+from txraft.core.levels import CURRENT, Level
+from txraft.testing import InMemory
+from txraft.typed.snapshots.initial import whole_attributes
+from txraft.typed.state_machine import TypedStateMachine
+
+ABSENT = object()
+
+
+class Base(Machine):
+    @query
+    def get(self) -> None: ...
+
+
+def machine_with(kind, value=ABSENT, **members):
+    members |= {"__annotations__": {"value": kind}} | ({} if value is ABSENT else {"value": value})
+    return type("Shop", (Base,), members)
+
+
+def values_in(machine):
+    """Return the attribute of a plain object, of a server that has applied the first entry, and of a restored one."""
+    replica = Log.of_level(CURRENT, machine).replica
+    return [each.value for each in (machine(), replica.machine, restored(replica).machine)]
+
+
+@dataclass
+class Pet:
+    name: str = ""
+
+
+@dataclass
+class Dog(Pet):
+    breed: str = "pug"
+
+
+@dataclass
+class Meter:
+    name: str
+
+    def __post_init__(self):
+        self.reading = 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "make"),
+    [
+        (Quota, lambda: Quota(2)),
+        (Meter, lambda: changed(Meter("a"), reading=5)),
+        (Pet, Dog),
+        (list[Pet], lambda: [Pet()] * 2),
+        (list[Any], lambda: (items := [], items.append(items))[0]),
+        (deque[int], lambda: deque([1], maxlen=5)),
+        (defaultdict[str, Any], lambda: defaultdict(list)),
+        (dict[str, int], lambda: Counter("aab")),
+        (Line, lambda: changed(Line(colour="red"), _seen=1)),
+        (Node | None, lambda: Node(7)),
+        (Bag, VALUES["sorted objects"]),
+        (Any, VALUES["keys with state"]),
+        (Any, VALUES["secrets"]),
+    ],
+)
+@pytest.mark.parametrize("is_in_init", [False, True])
+def test_an_initial_value_is_copied_whole(kind, make, is_in_init):
+    init = {"__init__": lambda self: setattr(self, "value", make())} if is_in_init else {}
+    machine = machine_with(kind, make(), **init)
+    copies = values_in(machine)
+    assert [exactly(each) for each in copies] == [exactly(make())] * 3
+    assert len({*map(id, copies), id(machine.value), id(machine().value)}) == 5
+
+
+def exactly(value):
+    return described(value), vars(value) if isinstance(value, Meter) else None
+
+
+class Shared(Base):
+    first: Pet = Pet("rex")
+    pets: dict[str, Pet] = {"rex": first}
+    others: list[int]
+
+
+@pytest.mark.gate
+def test_two_attributes_keep_sharing_an_object():
+    for each in Shared(), InMemory(Shared).machine, restored(Log.of_level(CURRENT, Shared).replica).machine:
+        assert each.pets["rex"] is each.first is not Shared.first
+
+
+def test_an_ordinary_value_is_still_converted_to_its_annotation():
+    machine = machine_with(dict[str, set[Point]] | None, {"a": []})
+    assert values_in(machine) == [{"a": set()}] * 3 and not whole_attributes(machine)
+    assert not whole_attributes(machine_with(Meter, Meter("a")))
+
+
+def test_a_later_version_logs_its_whole_values():
+    log, new = Log.of_level(CURRENT, Base), machine_with(Quota, Quota(2), version=2)
+    log.replica = log.replayed(new)
+    log.append(log.replica.next_upgrade(CURRENT, True))
+    assert log.replayed(machine_with(Quota, Quota(3), version=2)).machine.value.limit == 2
+
+
+def test_an_entry_for_release_0_15_has_its_format_and_the_loss_is_known_beforehand():
+    machine = machine_with(Quota, Quota(2))
+    assert Log.of_level(Level.V0_15, machine).replica.machine.value.limit == 100
+    assert whole_attributes(machine) == ["value"]
+
+
+class Before(Base):
+    count: int
+
+
+class After(Base):
+    version = 2
+    count: int
+    quota: Quota = Quota(2)
+
+    @migration
+    def convert(self, old: Before) -> None:
+        self.count = self.quota.limit
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("level", "limit"), [(Level.V0_14, 100), (Level.V0_15, 100), (CURRENT, 2)])
+def test_an_old_migration_replays_with_the_initial_values_that_it_had(level, limit):
+    log = Log.of_level(level, After, Before)
+    assert not log.migrate(level)
+    assert log.replayed(After).machine.count == log.replica.machine.quota.limit == limit
+
+
+@pytest.mark.parametrize(
+    ("kind", "empty"),
+    [
+        (defaultdict[str, list[int]], defaultdict(list)),
+        (Annotated[defaultdict[str, int], "counts"], defaultdict(int)),
+        (defaultdict[str, Counter[str]], defaultdict(Counter)),
+        (defaultdict[str, Bag], defaultdict(Bag)),
+        (defaultdict[str, Line], defaultdict(Line)),
+        (defaultdict[str, SortedList[int]], defaultdict(SortedList)),
+        (Counter[str], Counter()),
+        (OrderedDict[str, Node], OrderedDict()),
+        (deque[Node], deque()),
+        (list[Node], []),
+        (tuple[Node, ...], ()),
+        (SortedDict[int, str], SortedDict()),
+        (SortedSet, SortedSet()),
+        (Node | None, None),
+    ],
+)
+def test_an_annotation_without_a_value_starts_empty(kind, empty):
+    assert [*map(described, values_in(machine_with(kind)))] == [described(empty)] * 3
+
+
+SENTINEL = Bag()
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "advice"),
+    [
+        (Bag, ABSENT, r"write a value, such as `= Bag\(...\)`"),
+        (Bag | Node, ABSENT, "write a value"),
+        (Point, ABSENT, "write a value"),
+        (defaultdict[str, Point], ABSENT, "a class that needs no arguments"),
+        (defaultdict[str, defaultdict[str, int]], ABSENT, r"defaultdict\(Counter\)"),
+        (defaultdict[str, int], defaultdict(lambda: 0), "int for `lambda: 0`"),
+        (defaultdict[str, Any], defaultdict(lambda: defaultdict(int)), r"defaultdict\(Counter\)"),
+        (SortedDict[int, str], {}, r"write `= SortedDict\(...\)`"),
+        (deque[Node], [], r"write `= deque\(...\)`"),
+        (Line, Point(x=1), r"write `= Line\(...\)`"),
+        (SortedList[int], SortedList(key=abs), "sort key"),
+        (Bag, Bag(run=len), "store a name"),
+        (Bag, Bag(last=object()), "use None or a member of an enum"),
+        (list[Reduced], ABSENT, "replace it with `__getstate__`"),
+        (list[SpecifierSet], ABSENT, "class of your own"),
+    ],
+)
+def test_a_class_is_refused_if_it_shows_a_value_that_cannot_be_stored(kind, value, advice):
+    with pytest.raises(TypeError, match=f"Shop.value.*{advice}"):
+        machine_with(kind, value)()
+
+
+def test_a_constant_that_only_equals_itself_is_refused():
+    class Book(Base):
+        side: Bag = SENTINEL
+
+    with pytest.raises(TypeError, match="wouldn't equal the constant SENTINEL"):
+        Book()
+
+
+def test_a_server_refuses_what_init_assigns_if_no_entry_can_hold_it():
+    machine = machine_with(Bag | None, __init__=lambda self: setattr(self, "value", Bag(run=len)))
+    with pytest.raises(TypeError, match=r"initial value of Shop.value has .* store a name"):
+        TypedStateMachine(machine)
+
+
+def test_a_value_that_release_0_15_has_converted_is_not_refused():
+    assert [*map(type, values_in(machine_with(dict[str, int], defaultdict(lambda: 0))))] == [dict] * 3
