@@ -112,7 +112,9 @@ def test_a_later_version_logs_its_whole_values():
 
 def test_an_entry_for_release_0_15_has_its_format_and_the_loss_is_known_beforehand():
     machine = machine_with(Quota, Quota(2))
-    assert Log.of_level(Level.V0_15, machine).replica.machine.value.limit == 100
+    replica = TypedStateMachine(machine)
+    replica.apply(1, [replica.next_upgrade(Level.V0_15, True)], 0)
+    assert replica.machine.value.limit == 100
     assert whole_attributes(machine) == ["value"]
 
 
