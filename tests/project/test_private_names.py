@@ -23,6 +23,7 @@ from importlib.machinery import ModuleSpec
 from types import SimpleNamespace
 
 import attrs
+import pydantic
 import pytest
 from OpenSSL import SSL
 from treq.client import HTTPClient
@@ -59,6 +60,7 @@ UNDOCUMENTED = {
     "runner:_interrupt_count": "tells Ctrl-C from another cancellation",
     "flags:_value2member_map_": "finds a known combination of flags without the user's `_missing_`",
     "hashed:_attrs_cached_hash": "a cached hash is no part of a value",
+    "url:_url": "a stored URL is rebuilt without validation, so that an update of pydantic can't refuse it",
     "attr._make:_CountingAttr": "the class of `attrs.field()`, for advice in an error",
     "twisted.application.internet:StreamServerEndpointService._raiseSynchronously": (
         "a plugin's port in use ends the start; txraft only sets it, so without it the error is merely logged"
@@ -123,6 +125,7 @@ def samples() -> dict[str, object]:
         # The attribute exists only while this function runs.
         "spawning": SimpleNamespace(**dict.fromkeys(multiprocessing.spawn._main.__code__.co_names)),
         "runner": runner,
+        "url": pydantic.AnyUrl("https://example.com"),
         "hashed": attrs.make_class("Hashed", [], frozen=True, unsafe_hash=True, cache_hash=True)(),
         "asyncio_reactor": reactor,
         "descriptor": FileDescriptor(reactor),

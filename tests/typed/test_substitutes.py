@@ -28,7 +28,7 @@ class Row(pydantic.BaseModel):
     """Like a table of SQLModel."""
 
 
-Row._sa_class_manager = {}
+Row.__table__ = object()
 
 
 class Totals(collections.Counter):

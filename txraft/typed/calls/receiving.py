@@ -9,11 +9,13 @@ isn't active. See `txraft.typed.values.validation`.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
+from txraft.core.levels import Feature
 from txraft.errors import ValidationError
 from txraft.typed.calls.methods import (
     TAG,
@@ -28,8 +30,10 @@ from txraft.typed.calls.methods import (
 )
 from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.packs import calls_in, encode_pack
+from txraft.typed.model.parts import layout_of
 from txraft.typed.values.checks import problems_in
 from txraft.typed.values.generics import class_of
+from txraft.typed.values.rules import may_have_rules
 from txraft.typed.values.stand_ins import classes_with_fields
 from txraft.typed.values.validation import Known, rule_ids, validator_of
 from txraft.util.fields import is_validated
@@ -49,19 +53,56 @@ def announced_rules(methods: Iterable[Method]) -> frozenset[int]:
     return frozenset().union(*(result_or(frozenset[int](), functools.partial(rules_of, each)) for each in methods))
 
 
-def validated_command(unchecked: Mapping[str, Method], body: bytes, known: Known, active_methods: bytes) -> bytes:
+class Rewritten(bytes):
+    """A command that validation has changed. `checksum` is that of the original; see `SessionCommand`."""
+
+    checksum: int
+
+
+class Receiver:
     """
-    Like `validated`, for a call of any method or a pack. `unchecked` has the methods that need it, by name.
+    Validates the calls that one connection receives.
 
-    :raises ValidationError: for a pack, if any call is invalid. The client then resends each call separately.
+    :ivar is_needed: False if no call can need validation, which saves a lookup for each request.
+    :ivar known: the client's `Hello.rules`.
     """
 
-    def validated_call(call: bytes) -> bytes:
-        method = unchecked.get(result_or("", lambda: name_of_call(call)))
-        return call if method is None else validated(method, call, known, active_methods)
+    def __init__(self, replica: Any) -> None:
+        self.is_needed = may_have_rules() and hasattr(replica, "running_class")
+        self.known: Known = None
+        self._replica = replica
 
-    calls = calls_in(body)
-    return encode_pack([*map(validated_call, calls)]) if calls else validated_call(body)
+    @property
+    def has_work(self) -> bool:
+        """Whether the running class has a rule that the client doesn't run."""
+        return bool(_unchecked_methods(self._replica.running_class, self.known))
+
+    def validated(self, body: bytes, is_command: bool) -> bytes:
+        """
+        Return a call or a pack with validated arguments.
+
+        :raises ValidationError: for a pack, if any call is invalid. The client then resends each call separately.
+        """
+        calls = calls_in(body)
+        result = encode_pack([*map(self._validated_call, calls)]) if calls else self._validated_call(body)
+        if not is_command or result == body or self._replica.txraft_level < Feature.REWRITTEN_COMMANDS:
+            return result
+        rewritten = Rewritten(result)
+        rewritten.checksum = crc32(body)
+        return rewritten
+
+    def _validated_call(self, call: bytes) -> bytes:
+        replica, name = self._replica, result_or("", lambda: name_of_call(call))
+        if (method := _unchecked_methods(replica.running_class, self.known).get(name)) is None:
+            return call
+        is_ahead = replica.is_version_pending and replica.active
+        return validated(method, call, self.known, replica.active_methods() if is_ahead else b"")
+
+
+@functools.lru_cache(64)
+def _unchecked_methods(machine: Any, known: Known) -> dict[str, Method]:
+    """Return the methods of a class that have a rule which a client doesn't run, by name."""
+    return {name: each for name, each in layout_of(machine).methods.items() if rules_of(each).difference(known or ())}
 
 
 def validated(method: Method, call: bytes, known: Known = frozenset(), active_methods: bytes = b"") -> bytes:

@@ -61,7 +61,7 @@ def allows_extra(kind: Any) -> bool:
 
 def unset_fields(model: Any) -> list[str]:
     """Return the declared fields of a model that `exclude_unset` omits."""
-    return sorted(names_of(type(model)).keys() - model.__pydantic_fields_set__)
+    return sorted(names_of(model.__class__).keys() - model.__pydantic_fields_set__)
 
 
 class ModelMaker:

@@ -43,7 +43,7 @@ def _text_of(kind: Any) -> Text | None:
     name = f"pydantic.{kind.__name__}"
     if kind.__name__ in ("SecretStr", "SecretBytes"):
         return Text(name, str if kind.__name__ == "SecretStr" else bytes, methodcaller("get_secret_value"), kind, True)
-    if any(base.__name__ in ("_BaseUrl", "_BaseMultiHostUrl") for base in kind.__mro__[1:]):
+    if hasattr(kind, "unicode_string"):
         return Text(name, str, str, functools.partial(_url, kind))
     return None
 
