@@ -339,9 +339,8 @@ def test_old_entries_keep_their_outcomes():
         new.call(Old.send)
 
 
-def test_a_dataclass_of_pydantic_is_described_as_in_release_0_15():
-    assert describe(Limit) == ["record", "Limit", ["names", ["list", "str"], False], ["least", "int", False]]
-    assert new_types_in([Limit, list[pydantic.PositiveInt]]) == []
+def test_the_types_that_release_0_15_refused_are_known():
+    assert new_types_in([Limit, list[pydantic.PositiveInt]]) == ["Limit"] and not new_types_in([Limit], is_result=True)
     assert new_types_in([deque[Paid | Expired], pydantic.EmailStr]) == ["Paid", "Paid | Expired", "deque", "EmailStr"]
 
 

@@ -90,7 +90,7 @@ class Login(BaseModel):
 @pydantic.dataclasses.dataclass
 class Card:
     pin: Pin
-    limit: int = Field(5, gt=0)
+    limit: PositiveInt = 5
 
 
 def take(kind):

@@ -25,12 +25,12 @@ LINK = "docs/upgrade.md#make-commands-transactions"
 def new_type_uses(machine: Any) -> Iterator[str]:
     """Yield a phrase for each attribute, parameter and result with such a type, such as "Shop.last uses deque"."""
     for path, part in layout_of(machine).parts.items():
-        places = [*part.attributes.items()]
+        places = [(name, kind, False) for name, kind in part.attributes.items()]
         for name, method in part.methods.items():
-            places += ((name, kind) for kind in signature_of(method).types)
-            places.append((name, typing.get_type_hints(method, include_extras=True).get("return", Any)))
-        for name, kind in places:
-            if names := new_types_in([kind]):
+            places += ((name, kind, False) for kind in signature_of(method).types)
+            places.append((name, typing.get_type_hints(method, include_extras=True).get("return", Any), True))
+        for name, kind, is_result in places:
+            if names := new_types_in([kind], is_result):
                 # A built-in part keeps its payloads in private attributes.
                 place = path if path and extends_builtin_part(part.machine) else part.full(name)
                 yield f"{machine.__name__}.{place} uses {names[0]}"
