@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import tempfile
 from collections.abc import Iterator
+from typing import Any
 
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine
@@ -30,7 +31,8 @@ def stored_state(plan: Plan) -> Iterator[IStateMachine]:
     """
     machine = plan.plugin.build(plan.config.machine_options)
     with contextlib.ExitStack() as closing:
-        if (database := extras_of(machine).txraft_files) is not None:
+        database: Any = extras_of(machine).txraft_files
+        if database is not None:
             database.keep_in(closing.enter_context(tempfile.TemporaryDirectory()))
             closing.callback(database.use, None)
         extras_of(machine).defer_table_check()

@@ -281,7 +281,7 @@ class Conversion:
             raise _unfit(value)
         wanted = self._class_of(value, kind, must_fit)
         bounded = value if isinstance(value, deque) else self._initial.get(id(value))
-        made = deque(maxlen=getattr(bounded, "maxlen", None)) if wanted is deque else wanted()
+        made: Any = deque(maxlen=getattr(bounded, "maxlen", None)) if wanted is deque else wanted()
         if wanted not in (tuple, frozenset):
             self.made[memo_key] = made
         items = [self._value(item, its_kind, must_fit) for item, its_kind in zip(value, item_types(kind), strict=False)]
@@ -339,7 +339,7 @@ class Conversion:
 
     def _complete_model(self, model: Any, value: StoredRecord, kept: set[str]) -> None:
         """Give a pydantic model what it has beside its fields. `value` may have been a different kind of record."""
-        kind, data = type(model), value.data if isinstance(value, StoredModel) else {}
+        kind, data = model.__class__, value.data if isinstance(value, StoredModel) else {}
         private = {name: make() for name, make in private_factories(kind).items()}
         for name, item in data.get("private", {}).items():
             if name in kind.__private_attributes__:
@@ -370,7 +370,7 @@ class Conversion:
 
     def _restore(self, made: Any, state: object, title: str) -> None:
         set_state(made, state)
-        about = object_of(type(made))
+        about = object_of(made.__class__)
         self._repair(made, {name: about.get([made], name)[0] for name in about.names_in(made)}, title)
 
     def _repair(self, made: Any, values: dict[str, Any], title: str) -> None:
