@@ -15,7 +15,7 @@ from fastapi.responses import JSONResponse
 from wallet import Account, Event, Name, NoSuchAccount, Profile, ProfileChange, Refused, Wallet
 
 import txraft
-from txraft.errors import OutcomeUnknown, Unavailable
+from txraft.errors import OutcomeUnknown, Unavailable, UpgradePending
 
 
 @asynccontextmanager
@@ -34,6 +34,7 @@ app = FastAPI(title="Wallet", lifespan=lifespan)
 
 @app.exception_handler(Unavailable)
 @app.exception_handler(OutcomeUnknown)
+@app.exception_handler(UpgradePending)
 async def try_again(request: Request, error: Exception) -> JSONResponse:
     """Each request of this service may be repeated."""
     return JSONResponse({"detail": str(error)}, 503, {"Retry-After": "1"})

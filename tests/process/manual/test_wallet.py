@@ -128,7 +128,8 @@ class Wallets:
         copy.process.kill() if is_killed else copy.process.terminate()
         copy.process.wait(DEADLINE_S)
         self.start(copy, **modules)
-        self.insist("GET", "/accounts/ann", ports=[self._ports[self.copies.index(copy)]])
+        self.insist("GET", "/docs", ports=[self._ports[self.copies.index(copy)]])
+        self.raftctl("health", "--wait", "50s")
 
     def insist(self, method, path, body=None, ports=()):
         """Repeat a request as a client should: after a broken connection, and after 503."""
@@ -181,7 +182,6 @@ def test_no_money_is_lost_in_a_deployment_a_migration_and_kills_of_the_leader(tm
                 for copy in wallets.copies:
                     continues()
                     wallets.restart(copy, **release)
-                wallets.raftctl("health", "--wait", "1m")
                 continues()
                 wallets.raftctl("snapshot")
                 wallets.restart(wallets.leader(), is_killed=True)

@@ -39,11 +39,11 @@ from tests.support.typed_log import Log
 from txraft import Machine, query
 from txraft.core.levels import CURRENT
 from txraft.typed.json.description import describe_machine
-from txraft.typed.json.json_calls import WrongArguments, WrongResult, arguments_from_texts
+from txraft.typed.json.json_calls import MethodRaised, WrongArguments, WrongResult, arguments_from_texts
 from txraft.typed.json.json_schemas import Schemas
 from txraft.typed.json.json_values import dumps, loads, pieces
 
-pytestmark = pytest.mark.filterwarnings("ignore:Using `httpx` with")
+pytestmark = [pytest.mark.gate, pytest.mark.filterwarnings("ignore:Using `httpx` with")]
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ class Contact(BaseModel):
     email: EmailStr
     site: HttpUrl | None = None
     host: IPv4Address | None = None
-    token: SecretStr = Field(default_factory=lambda: SecretStr("default"), min_length=4)
+    token: SecretStr = Field(SecretStr("default"), min_length=4)
 
 
 class Aliased(BaseModel):
@@ -177,7 +177,7 @@ class Key(BaseModel, frozen=True):
     size: Annotated[int, AfterValidator(lambda size: size + 1)]
 
 
-@pydantic.dataclasses.dataclass
+@pydantic.dataclasses.dataclass(frozen=True)
 class Line:
     count: Annotated[int, AfterValidator(lambda count: count + 1)] = Field(gt=0, alias="n")
     cost: int = Field(3, exclude=True)
@@ -228,7 +228,6 @@ CASES = {
 }
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("kind", CASES, ids=lambda kind: str(kind)[-50:])
 def test_a_body_means_what_it_means_to_fastapi(kind):
     from fastapi.testclient import TestClient
@@ -342,9 +341,16 @@ def test_an_excluded_field_is_left_out_of_a_result_of_any_size_or_depth():
     deep = Shown(cents=1)
     for _ in range(1200):
         deep = [deep]
-    for value in (Shown(cents=1), [Shown(cents=1)] * 1001, {"a": Line(n=1)}, deep):
+    for value in (Shown(cents=1), [Shown(cents=1)] * 1001, {"a": Line(n=1)}, {Line(n=1): 1}, deep):
         for text in (dumps(value, for_caller=True), b"".join(pieces(value, for_caller=True))):
-            assert (b"risk" in text, b"cost" in text, b"euros" in text or b'"n"' in text) == (False, False, True)
+            assert (b"risk" in text, b"cost" in text, b"euros" in text or b'"n' in text) == (False, False, True)
+
+
+@pytest.mark.parametrize("hidden", [Shown(cents=1), SecretStr("hunter2")])
+def test_a_result_does_not_reveal_a_model_or_a_secret_under_any(hidden):
+    for result, value in [(Any, hidden), (Tree, Tree(more={"a": [hidden]})), (Open, Open(extra=hidden))]:
+        with pytest.raises(MethodRaised, match="can't be encoded"):
+            echo(replica_of(int, result, lambda _, value=value: value), "1")
 
 
 def test_a_serializer_that_raises_is_a_wrong_result():

@@ -30,8 +30,6 @@ from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import WrongArguments, call_from_json, show_call, show_outcome
 from txraft.util.masking import masked
 
-pytestmark = pytest.mark.gate
-
 SALTS, BANNED = itertools.count(), set()
 
 
@@ -111,6 +109,7 @@ class Users(Machine):
 ANN = {"userName": "ann", "pin": "hunter2"}
 
 
+@pytest.mark.gate
 def test_a_retry_is_recognized_despite_a_random_default_and_a_salt():
     ports = serving(Users)
     bodies = [ANN, ANN, dict(reversed(ANN.items()))]
@@ -121,6 +120,7 @@ def test_a_retry_is_recognized_despite_a_random_default_and_a_salt():
     assert other.problem == (422, "key_reused")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("first", "second"), [({}, {"note": None}), ({"token": "a"}, {"token": "b"})])
 def test_a_key_is_not_reused_for_a_request_that_only_looks_the_same(first, second):
     ports = serving(Users)
@@ -128,6 +128,7 @@ def test_a_key_is_not_reused_for_a_request_that_only_looks_the_same(first, secon
     assert ports.ask("POST", "/call/change", {"change": second}, Idempotency_Key="k").problem == (422, "key_reused")
 
 
+@pytest.mark.gate
 def test_a_retry_that_a_validator_now_rejects_is_told_that_it_has_run(monkeypatch):
     ports = serving(Users)
     assert ports.ask("POST", "/call/add", {"user": ANN}, Idempotency_Key="k").json == 1
@@ -136,6 +137,7 @@ def test_a_retry_that_a_validator_now_rejects_is_told_that_it_has_run(monkeypatc
     assert answers == [(410, "answer_not_kept"), (400, "wrong_arguments")]
 
 
+@pytest.mark.gate
 def test_a_query_string_is_validated():
     ports = serving(Users)
 
@@ -147,6 +149,7 @@ def test_a_query_string_is_validated():
     assert [ask(count=0), ask(hosts=["10.0.0.1", "10"]), ask(like="{}")] == ["count", "hosts[1]", "like.kind"]
 
 
+@pytest.mark.gate
 def test_no_response_has_a_secret_or_an_excluded_field():
     ports = serving(Users)
     ports.ask("POST", "/call/add", {"user": ANN})
@@ -159,6 +162,7 @@ def test_no_response_has_a_secret_or_an_excluded_field():
         assert (b"hunter2" in each.body, b"risk" in each.body) == (False, False), each.body[:300]
 
 
+@pytest.mark.gate
 def test_each_reference_in_the_openapi_document_leads_to_a_valid_schema():
     response = serving(Users, parts=["notices"]).ask("GET", "/openapi.json")
     schemas = response.json["components"]["schemas"]
@@ -169,6 +173,7 @@ def test_each_reference_in_the_openapi_document_leads_to_a_valid_schema():
     assert ("risk" in schemas["User-Input"]["properties"], "risk" in schemas["User"]["properties"]) == (True, False)
 
 
+@pytest.mark.full
 def test_raftctl_validates_and_shows_no_secret(monkeypatch, capsys):
     site, user = Site(monkeypatch, Users), shlex.quote(json.dumps(ANN))
     mail = shlex.quote(json.dumps({"kind": "mail", "to": ANN, "via": "10.0.0.1"}))
@@ -208,6 +213,7 @@ def test_tools_without_the_class_hide_secrets(number, count):
     assert count > 100 or f'keep("**********", ["**********"], {number})' in shown[1]
 
 
+@pytest.mark.gate
 def test_a_payload_without_the_class_is_validated_by_the_server():
     log = Log.of_level(CURRENT, Users)
     own = describe_machine(log.replica).method("notices.put").function

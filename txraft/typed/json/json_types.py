@@ -124,6 +124,8 @@ class _WrongJsonKind(Exception):
 
 
 def _read(value: Any, kind: kinds.Type, walk: _Walk) -> Any:
+    if _AS_IT_IS.get(type(kind)) is type(value) and (type(value) is not str or value.isascii()):
+        return value
     if walk.depth >= MAX_DEPTH and isinstance(value, list | dict):
         raise Mismatch(f"it is nested in more than {MAX_DEPTH} levels")
     members = alternatives(kind)
@@ -142,6 +144,8 @@ def _read(value: Any, kind: kinds.Type, walk: _Walk) -> Any:
     raise Mismatch(f"expected {expected(alternatives(kind))}, got {got(value, kind)}{cause}")
 
 
+_AS_IT_IS = {kinds.StrType: str, kinds.IntType: int, kinds.BoolType: bool}
+"""The most common types, with the JSON values that need no conversion."""
 _LAST = kinds.TimeDeltaType | kinds.DecimalType
 _COMPOUND = {each for each in vars(kinds).values() if isinstance(each, type) and issubclass(each, COMPOUND)}
 """A set is much quicker than `isinstance`, because these classes have a metaclass."""
