@@ -500,7 +500,7 @@ def test_a_result_that_no_snapshot_can_hold_is_refused():
     def method(self, old):
         self.a = object()
 
-    assert "Box.a has the object" in migrated({}, {"a": Any}, {}, method)
+    assert "Box.a has an instance of object" in migrated({}, {"a": Any}, {}, method)
 
 
 @pytest.mark.parametrize("error", [SystemExit(1), RecursionError(), ValueError("\ud800" * 10_000)])
