@@ -79,6 +79,7 @@ class Account(Key, extra="allow", use_enum_values=True, frozen=True):
     id: UUID = Field(default_factory=uuid4)
     owner: str = Field("", alias="name_of_owner")
     colours: list[Colour] = []
+    age: int = None
     _cache: dict[str, int] = PrivateAttr(default_factory=dict)
 
     @pydantic.computed_field

@@ -275,6 +275,15 @@ def test_the_server_runs_only_the_rules_that_an_older_class_is_missing():
             from_other_class(own, older, pin="1", count=count)
 
 
+def test_a_validator_runs_once_after_a_dataclass_has_become_a_model():
+    config = {"str_max_length": 3}
+    model = pydantic.create_model("Order", pin=(Pin, ...), name=(str, ...), __config__=config)
+    older = make_dataclass("Order", [("pin", Pin), ("name", str)])
+    assert from_other_class(model, older, pin="1", name="Ann").pin == hashed("1")
+    with pytest.raises(ValidationError, match=r"value\.name: .*at most 3"):
+        from_other_class(model, older, pin="1", name="Anna")
+
+
 def test_an_edited_validator_may_check_a_value_but_not_change_it_again():
     def salted(pin):
         return f"#salt{pin}"

@@ -7,7 +7,7 @@ import enum
 import ipaddress
 from collections import deque
 from collections.abc import Collection
-from typing import Annotated, Any
+from typing import Annotated, Any, Optional
 
 import msgspec
 
@@ -51,6 +51,9 @@ def field_types_of_model(kind: Any) -> dict[str, Any]:
         field = kind.__pydantic_fields__[name]
         limits = [each for each in field.metadata if isinstance(each, msgspec.Meta)]
         types[name] = Annotated[field.annotation, *limits] if limits else field.annotation
+        if field.default is None and field.annotation is not Any:
+            # pydantic doesn't validate a default, and `name: str = None` is usual in a model for a PATCH.
+            types[name] = Optional[types[name]]  # noqa: UP045
     return types
 
 

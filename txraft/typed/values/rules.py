@@ -27,7 +27,7 @@ from txraft.typed.values.texts import ADDRESSES, text_of
 from txraft.util.fields import fields_of, is_field_info, is_record, is_validated
 from txraft.util.signals import result_or
 
-_NOT_RULES = re.compile(r"\w*Serializ\w+|WithJsonSchema|SkipJsonSchema|Examples|Discriminator|Tag|Doc\w*|Unit")
+_NOT_RULES = re.compile(r"\w*Serializ\w+|\w+JsonSchema|Examples|Discriminator|Tag|Doc\w*|Unit|InstanceOf")
 _VALIDATORS = {mode: f"{mode.title()}Validator" for mode in ("before", "after", "wrap", "plain")}
 
 
@@ -60,9 +60,16 @@ def notes_of_field(record: Any, name: str) -> list[Any]:
         field = kind.__pydantic_fields__[name]
         decorated = kind.__pydantic_decorators__.field_validators.values()
         own = [_as_note(each) for each in decorated if {name, "*"} & {*each.info.fields}]
-        return [*notes_in(field.annotation), *_flat([field]), *own]
+        return [*_notes_of_config(kind, field.annotation), *notes_in(field.annotation), *_flat([field]), *own]
     defaults = [each.default for each in fields_of(kind) if each.name == name and is_field_info(each.default)]
     return [*notes_in(field_types(record)[name]), *_flat(defaults)]
+
+
+def _notes_of_config(model: Any, kind: Any) -> Iterator[Any]:
+    """Yield the rules for a field that a model's settings such as `str_max_length` imply."""
+    options = {key[4:]: it for key, it in getattr(model, "model_config", {}).items() if key.startswith("str_")}
+    if options and kind in (str, str | None):
+        yield from _flat([sys.modules["pydantic.types"].StringConstraints(**options)])
 
 
 def notes_of_class(kind: Any) -> list[Any]:
