@@ -12,7 +12,8 @@ from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration
-from txraft.typed.snapshots.image import Image, Reader
+from txraft.typed.snapshots.image import Image
+from txraft.typed.snapshots.reader import Reader
 
 
 def color(name):

@@ -23,6 +23,7 @@ from hypothesis import strategies as st
 from txraft import Machine, query
 from txraft.core.levels import CURRENT, Level
 from txraft.dev.carry_over.state import CarriedState
+from txraft.errors import WrongVersion
 from txraft.typed.snapshots import image, writer
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -433,7 +434,7 @@ def test_a_large_state_is_written_and_read_in_small_steps():
     for chunk in chunks:
         restoring.add(chunk)
         counts.append(len(restoring._reader._numbers))
-    assert max(map(int.__sub__, counts[1:], counts)) < 3 * image.PIECE_ITEMS
+    assert max(map(int.__sub__, counts[1:], counts)) < 3 * writer.PIECE_ITEMS
     assert other.machine.jobs == {}
     restoring.finish()
     assert other.machine.jobs == jobs
@@ -446,7 +447,7 @@ def test_a_damaged_snapshot_changes_nothing():
     replica = founded(machine_with(jobs=list[Job]), jobs=[Job("a")])
     head, data = replica.snapshot()
     for damaged in (data[:-1], data + data, data.replace(b"plain", b"other"), b"Jab".join(data.rsplit(b"Job", 1))):
-        with pytest.raises(ValueError, match="snapshot"):
+        with pytest.raises((ValueError, WrongVersion), match="snapshot"):
             replica.restore([head, damaged])
         assert replica.machine.jobs == [Job("a")]
 

@@ -20,7 +20,8 @@ from txraft.parts import Jobs
 from txraft.testing import InMemory
 from txraft.typed.calls.methods import decode_outcome, signature_of
 from txraft.typed.lint.type_warnings import surprises
-from txraft.typed.snapshots.image import Image, Reader
+from txraft.typed.snapshots.image import Image
+from txraft.typed.snapshots.reader import Reader
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 BERLIN = dt.timezone(dt.timedelta(hours=1))

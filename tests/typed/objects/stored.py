@@ -137,6 +137,11 @@ class Currency:
         return self.code == other.code
 
 
+class Reduced:
+    def __reduce__(self):
+        return Reduced, ()
+
+
 class Prices(UserDict):
     pass
 

@@ -9,8 +9,7 @@ from packaging.specifiers import SpecifierSet
 from sortedcontainers import SortedDict, SortedList, SortedSet
 
 from tests.support.typed_log import Log
-from tests.typed.objects.stored import VALUES, Bag, Line, Node, Point, Quota, changed, described, restored
-from tests.typed.objects.test_snapshots import Reduced
+from tests.typed.objects.stored import VALUES, Bag, Line, Node, Point, Quota, Reduced, changed, described, restored
 from txraft import Machine, migration, query
 from txraft.core.levels import CURRENT, Level
 from txraft.testing import InMemory

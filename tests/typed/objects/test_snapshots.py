@@ -21,6 +21,7 @@ from tests.typed.objects.stored import (
     Key,
     Line,
     Path,
+    Reduced,
     Store,
     described,
     digests,
@@ -30,8 +31,8 @@ from tests.typed.objects.stored import (
 )
 from txraft.core.levels import Level
 from txraft.typed.snapshots import writer
+from txraft.typed.snapshots.image import image_of
 from txraft.typed.snapshots.reader import Reader
-from txraft.typed.state_machine import TypedStateMachine
 
 
 @pytest.mark.parametrize("piece_items", [2, 4096])
@@ -67,7 +68,7 @@ def test_a_chain_may_have_any_length():
 @pytest.mark.parametrize("kind", [SortedList, SortedSet, SortedDict.fromkeys])
 def test_a_large_sorted_container_is_written_and_read_in_pieces(kind):
     items = kind(f"{number:08}" for number in range(40_000))
-    image = TypedStateMachine(Store)._version.running.image
+    image = image_of(Store)
     reader, lengths = Reader(image), [0]
     for chunk in image.write({"value": items}):
         reader.add(chunk)
@@ -102,11 +103,6 @@ def test_another_process_has_the_same_snapshots_and_digests():
 
 
 # -- refusals
-
-
-class Reduced:
-    def __reduce__(self):
-        return Reduced, ()
 
 
 class Failing:

@@ -8,7 +8,8 @@ from typing import Any
 
 import attrs
 
-from txraft.typed.snapshots.image import Image, Reader, Reading
+from txraft.typed.snapshots.image import Image
+from txraft.typed.snapshots.reader import Reader, Reading
 from txraft.typed.snapshots.storable import TEXT
 from txraft.typed.values.class_names import title_in
 from txraft.typed.values.objects import SORTED

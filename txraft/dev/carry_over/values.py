@@ -34,7 +34,7 @@ from txraft.dev.carry_over.classless import (
 from txraft.dev.carry_over.objects import repair_of
 from txraft.typed.model.initial_state import empty_of
 from txraft.typed.snapshots.conversion import item_types, member_of
-from txraft.typed.snapshots.image import shown
+from txraft.typed.snapshots.unwritable import shown
 from txraft.typed.values.class_names import Classes
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of

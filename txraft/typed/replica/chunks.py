@@ -23,7 +23,10 @@ from txraft.typed.model.stores import (
     new_store,
 )
 from txraft.typed.replica.running import RunningClass, RunningVersion, struct_of
-from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, shown
+from txraft.typed.snapshots.image import CHUNK_BYTES
+from txraft.typed.snapshots.reader import Reader
+from txraft.typed.snapshots.unwritable import shown
+from txraft.typed.snapshots.writer import Omitted
 from txraft.typed.values.encoding import Codec, StateCodec, change_in
 from txraft.typed.versions.migration import Lineage
 from txraft.typed.versions.migration_entries import Switches
@@ -78,7 +81,7 @@ def has_database(first_chunk: bytes) -> bool:
 # -- writing
 
 
-def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iterator[bytes]:
+def chunks_of(version: RunningVersion, switches: Switches, floor: Floor, omitted: Omitted | None) -> Iterator[bytes]:
     """Return a snapshot's chunks: the head, the database if any, and the attributes. See `TypedStateMachine.chunks`."""
     running = version.running
     state = running.state(version.schemas or running.schemas)
@@ -93,7 +96,8 @@ def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iter
         with contextlib.suppress(TypeError, ValueError):
             return iter([head, *_chunks_of_0_2(running, state)])
         return iter([head])
-    return chain([head], rows, image.write(state) if version.is_current else _chunks_of_0_2(running, state))
+    attributes = image.write(state, omitted) if version.is_current else _chunks_of_0_2(running, state)
+    return chain([head], rows, attributes)
 
 
 def _chunks_of_0_2(running: RunningClass, state: dict[str, object]) -> Iterator[bytes]:

@@ -17,19 +17,19 @@ from twisted.logger import Logger
 
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.snapshots.image import Image
-from txraft.typed.snapshots.unwritable import Unwritable
-from txraft.typed.snapshots.writer import Writer
-from txraft.typed.values.encoding import PLAIN
+from txraft.typed.snapshots.storable import ATOMS, Storable, stored_in
+from txraft.typed.snapshots.unwritable import NotStorable
 from txraft.typed.values.objects import is_sorted
-from txraft.typed.values.records import OBJECT, RECORD, family_of
+from txraft.typed.values.records import OBJECT, RECORD, ROW, family_of
 from txraft.typed.versions.stored_values import image_under
+from txraft.util.real_time import real_class
 
 if TYPE_CHECKING:
     from txraft.typed.state_machine import TypedStateMachine
 
-BUDGET_BYTES = 1000
+BUDGET_BYTES = 50
 """How many bytes of snapshots each command pays for."""
-SAMPLE_VALUES = 500
+SAMPLE_VALUES = 300
 """How many of the values behind a command's changes are sampled, besides the changed values themselves."""
 
 _ATTRIBUTE_BYTES = 500
@@ -59,6 +59,7 @@ class Watchdog:
         self._replica = replica
         self._changed: list[tuple[Any, Any]] = []
         self._before: Mapping[str, object] = {}
+        self._checked: tuple[Image, Storable] | None = None
         self._debt_bytes = 0
         self._reported = ""
         self._dismissed: set[str] = set()  # What samples have found since the last snapshot that the budget allowed.
@@ -91,13 +92,19 @@ class Watchdog:
         if self._debt_bytes <= 0:
             self._debt_bytes = 0
             self._dismissed.clear()
-        elif (suspicion := _suspicion(changed, image)) and suspicion not in self._dismissed:
+        elif changed and (suspicion := _suspicion(changed, self._storable(image))) and suspicion not in self._dismissed:
             # The changed object may not be part of the state.
             self._dismissed.add(suspicion)
         else:
             return ""
         reported, self._reported = self._reported, self._write(state, image)
         return self._reported if self._reported != reported else ""
+
+    def _storable(self, image: Image) -> Storable:
+        if self._checked is None or self._checked[0] is not image:
+            # The classes that may be stored are the same for most attributes.
+            self._checked = image, Storable(next(iter(image.classes.values())))
+        return self._checked[1]
 
     def _write(self, state: Mapping[str, object], image: Image) -> str:
         self._debt_bytes += _ATTRIBUTE_BYTES * len(state)
@@ -150,12 +157,18 @@ def _has_key(mapping: dict[Any, Any], key: object) -> bool:
         return False
 
 
-def _suspicion(values: list[Any], image: Image) -> str:
-    """Return why a snapshot may be unable to hold these values, or "" if a sample of them can be written."""
-    if not (values := [each for each in values if type(each) not in PLAIN]):
-        return ""
-    try:
-        Writer(()).sample(values, next(iter(image.classes.values())), SAMPLE_VALUES + 10 * len(values))
-    except Unwritable as error:
-        return str(error)
+def _suspicion(values: list[Any], storable: Storable) -> str:
+    """Return why a snapshot may be unable to hold these values, or "" if a sample of what they lead to is fine."""
+    seen, limit = set(), SAMPLE_VALUES + 10 * len(values)
+    for value in islice(values, limit):
+        if type(value) in ATOMS or id(value) in seen:
+            continue
+        seen.add(id(value))
+        kind = real_class(type(value))
+        try:
+            values += () if kind in ATOMS else storable.inside(kind, [value], max(limit - len(values), 0))
+        except NotStorable as error:
+            return str(error)
+        if (family := family_of(kind)) in (RECORD, ROW):
+            values += value if family == ROW else stored_in(kind, [value])
     return ""

@@ -18,10 +18,9 @@ from typing import Any
 from txraft.typed.snapshots import digest_format as form
 from txraft.typed.snapshots.contents import Shape
 from txraft.typed.snapshots.digest import of_other
-from txraft.typed.snapshots.scalars import SCALARS
-from txraft.typed.values.encoding import PLAIN, sorted_items
+from txraft.typed.snapshots.storable import ATOMS
+from txraft.typed.values.encoding import sorted_items
 
-_ATOMS = PLAIN | {*SCALARS}
 _DEPTHS = 1, 3, 12
 """The depths of the outlines to try. Each is computed only for the items that the previous one can't tell apart."""
 
@@ -42,7 +41,7 @@ class SetOrder:
 
     def sorted(self, items: Collection[Any]) -> Collection[Any]:
         """Return the items of a set in order."""
-        if len(items) < 2 or _ATOMS.issuperset(map(type, items)):
+        if len(items) < 2 or ATOMS.issuperset(map(type, items)):
             return sorted_items(items)
         return self._sorted(items, lambda item: self._places.get(id(item), []))
 
@@ -101,5 +100,5 @@ class SetOrder:
                         places[id(item)].append(number)
                 else:
                     with contextlib.suppress(TypeError):  # As in `_outline`.
-                        waiting += (each for each in shape.items_of(value)[0] if type(each) not in _ATOMS)
+                        waiting += (each for each in shape.items_of(value)[0] if type(each) not in ATOMS)
         return places

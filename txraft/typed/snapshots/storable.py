@@ -5,15 +5,15 @@ from __future__ import annotations
 import contextlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from decimal import Decimal
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 from txraft.typed.snapshots.scalars import SCALARS
 from txraft.typed.snapshots.unwritable import NotStorable
 from txraft.typed.values.class_names import Classes
 from txraft.typed.values.encoding import PLAIN
-from txraft.typed.values.objects import LOCKS, NO_KEY, has_own_state, is_sorted, object_of, state_of, why_unstorable
-from txraft.typed.values.records import OBJECT, RECORD, family_of
+from txraft.typed.values.objects import LOCKS, NO_KEY, has_own_state, is_sorted, state_of, why_unstorable
+from txraft.typed.values.records import OBJECT, RECORD, attributes_of, family_of
 from txraft.typed.values.texts import text_of
 from txraft.util.fields import is_attrs
 from txraft.util.real_time import dt
@@ -30,7 +30,8 @@ FACTORIES: dict[str, Any] = {
 """The built-in `default_factory` values that a snapshot can store for a `defaultdict`, by name."""
 
 _COLLECTIONS = frozenset({tuple, frozenset, *CONTAINERS.values()})
-_ATOMS = PLAIN | {*SCALARS}
+ATOMS = PLAIN | {*SCALARS}
+"""The types that contain no other values, and that release 0.15 could store."""
 _NARROW_DEPTH = 3
 """How many levels of containers `Storable.can_store` inspects unless `Classes.is_wide`, as release 0.15 did."""
 
@@ -45,15 +46,18 @@ class Storable:
 
     def __init__(self, classes: Classes) -> None:
         self._classes = classes
+        self._names: dict[type, str] = {}
         self._accepted: dict[int, object] = {}  # What `can_store` needn't inspect again, by `id`.
 
     def name_of(self, kind: type, example: object) -> str:
         """Return the name under which a snapshot stores a class that isn't built in. `example` is an instance."""
-        family = family_of(kind)
+        if kind in self._names:
+            return self._names[kind]
         if not (name := self._classes.name_of(kind)):
             raise NotStorable(example, self._advice_for(kind))
-        if family == OBJECT and (why := why_unstorable(kind)):
+        if family_of(kind) == OBJECT and (why := why_unstorable(kind)):
             raise NotStorable(example, why)
+        self._names[kind] = name
         return name
 
     def _advice_for(self, kind: type) -> str:
@@ -100,7 +104,7 @@ class Storable:
 
         It follows containers and plain objects, but not the fields of records.
         """
-        if _ATOMS.issuperset(map(type, values)):
+        if ATOMS.issuperset(map(type, values)):
             return True
         seen: dict[int, object] = {}
         with contextlib.suppress(NotStorable):
@@ -108,27 +112,28 @@ class Storable:
             while values and (self._classes.is_wide or depth < _NARROW_DEPTH):
                 groups = defaultdict(list)
                 for each in values:
-                    if type(each) not in _ATOMS and id(each) not in seen and id(each) not in self._accepted:
+                    if type(each) not in ATOMS and id(each) not in seen and id(each) not in self._accepted:
                         seen[id(each)] = each
                         groups[type(each)].append(each)
-                values, depth = [*chain.from_iterable(map(self._inside, groups, groups.values()))], depth + 1
+                # Omit instances of attrs classes unless an annotation names one, as stored snapshots do.
+                if any(map(is_attrs, groups)) and not self._classes.has_attrs:
+                    return False
+                values, depth = [*chain.from_iterable(map(self.inside, groups, groups.values()))], depth + 1
             if not values:
                 self._accepted |= seen
             return True
         return False
 
-    def _inside(self, kind: Any, values: list[Any]) -> list[Any]:
-        """Check values of one type, and return their items or attributes."""
+    def inside(self, kind: Any, values: list[Any], limit: int | None = None) -> list[Any]:
+        """Check values of a type that isn't in `ATOMS`. Return up to `limit` items, or a plain object's attributes."""
         if self._classes.is_wide and (kind in LOCKS or text_of(kind)):
             return []
         if kind not in _COLLECTIONS:
             self.name_of(kind, values[0])
-        # Omit instances of attrs classes unless an annotation names one, as stored snapshots do.
-        if is_attrs(kind) and not self._classes.has_attrs:
-            raise NotStorable(values[0])
         if kind in _COLLECTIONS or is_sorted(kind):
             self.options_of(kind, values)
-            return [*chain(*values, *(map(kind.values, values) if issubclass(kind, dict) else ()))]
+            sides = [values, map(kind.values, values)] if issubclass(kind, dict) else [values]
+            return [item for each in sides for item in islice(chain.from_iterable(each), limit)]
         if family_of(kind) != OBJECT:
             return []
         self.require_no_constant(values)
@@ -155,8 +160,8 @@ def _has_only_attributes(state: Any) -> bool:
 
 
 def stored_in(kind: type, objects: list[Any]) -> list[Any]:
-    """Return the values that a snapshot stores for these objects of one plain class."""
-    if has_own_state(kind):
+    """Return the values that a snapshot stores for these objects of one plain class, or may for records."""
+    if family_of(kind) == OBJECT and has_own_state(kind):
         return states_of(objects)
-    about = object_of(kind)
+    about = attributes_of(kind)
     return [it for each in about.mappings(objects) for name, it in each.items() if name not in about.cached]

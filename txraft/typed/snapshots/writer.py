@@ -33,10 +33,9 @@ The number of items in a container's first piece, when the items' size isn't kno
 Later pieces have about `PIECE_BYTES` bytes, and at most `PIECE_ITEMS` items.
 """
 
-_COLUMN_COST = 20
-"""Starting a column takes about as long as writing this many values."""
-
 _encode = msgspec.msgpack.Encoder().encode
+
+Omitted = Callable[[type], Collection[str]]
 
 Column = tuple[list[Any], Sequence[list[Any]]]
 """A batch of values in a snapshot: the array to write, and the lists of their items or fields for the child columns."""
@@ -48,13 +47,15 @@ class Writer:
 
     :param roots: the values of all attributes.
     :param fields: selects the fields by which the items of a set are ordered. None selects all.
+    :param omitted: see `Image.write`.
     """
 
     _classes: Classes
     _storable: Storable
     _sorted: Callable[[Collection[Any]], Collection[Any]]
 
-    def __init__(self, roots: Iterable[object], fields: Fields | None = None) -> None:
+    def __init__(self, roots: Iterable[object], fields: Fields | None = None, omitted: Omitted | None = None) -> None:
+        self._omitted = omitted
         self._fields = fields or Fields({}, {}, is_whole=True)
         self._shape_of = functools.cache(functools.partial(shape_of, self._fields, None))
         self._order = SetOrder(roots, self._shape_of)
@@ -69,7 +70,8 @@ class Writer:
 
     def pieces(self, value: object, classes: Classes) -> Iterator[bytes]:
         """Serialize one attribute, and yield it in small pieces, so that no step takes long."""
-        self._begin(classes)
+        self._classes, self._storable = classes, Storable(classes)
+        self._sorted = self._order.sorted if classes.is_wide else sorted_items
         yield self._piece([value])
         while self._unfilled:
             containers, left = self._unfilled.popleft()
@@ -85,23 +87,6 @@ class Writer:
                 left -= len(columns[0])
             if left:
                 raise NotStorable(containers[0], "it has changed meanwhile, and a query must not change the state")
-
-    def sample(self, values: list[Any], classes: Classes, limit: int) -> None:
-        """Try to write about `limit` of the values that are closest to `values`. :raises NotStorable: one can't be."""
-        self._begin(classes)
-        waiting = deque([values])
-        while waiting and limit > 0:
-            limit -= _COLUMN_COST + len(waiting[0])
-            waiting += filter(None, self._column(waiting.popleft())[1])
-            while self._unfilled:
-                containers = self._unfilled.popleft()[0]
-                items = (each.values() if isinstance(each, dict) else () for each in containers)
-                sides = chain.from_iterable(containers), chain.from_iterable(items)
-                waiting += filter(None, ([*islice(each, max(limit, 0))] for each in sides))
-
-    def _begin(self, classes: Classes) -> None:
-        self._classes, self._storable = classes, Storable(classes)
-        self._sorted = self._order.sorted if classes.is_wide else sorted_items
 
     def _piece(self, *columns: list[Any]) -> bytes:
         written, waiting, opened = [], self._waiting, self._open
@@ -155,7 +140,9 @@ class Writer:
         return self._storable.name_of(kind, example)
 
     def _describe(self, kind: type) -> Record:
-        return record_of(kind)
+        about = record_of(kind)
+        names = self._omitted(kind) if self._omitted and not about.is_model else ()
+        return about.with_fields([*about.fields.values()], names) if names else about
 
     def _shared(self, values: list[Any]) -> Column | None:
         """

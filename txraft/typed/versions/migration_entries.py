@@ -34,7 +34,8 @@ from txraft.typed.model.scope import Scope, drawing_from, entered
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, store_path, transactions_of
 from txraft.typed.replica.running import clear_entry_cache
 from txraft.typed.snapshots.digest import METHOD
-from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader
+from txraft.typed.snapshots.reader import Reader
+from txraft.typed.snapshots.writer import PIECE_BYTES, PIECE_ITEMS
 from txraft.typed.values.encoding import Codec
 from txraft.typed.values.types import reads
 from txraft.typed.versions.migration import Lineage, Migration, title_of, version_of
