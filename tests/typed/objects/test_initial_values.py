@@ -9,7 +9,19 @@ from packaging.specifiers import SpecifierSet
 from sortedcontainers import SortedDict, SortedList, SortedSet
 
 from tests.support.typed_log import Log
-from tests.typed.objects.stored import VALUES, Bag, Line, Node, Point, Quota, Reduced, changed, described, restored
+from tests.typed.objects.stored import (
+    VALUES,
+    Account,
+    Bag,
+    Line,
+    Node,
+    Point,
+    Quota,
+    Reduced,
+    changed,
+    described,
+    restored,
+)
 from txraft import Machine, migration, query
 from txraft.core.levels import CURRENT, Level
 from txraft.testing import InMemory
@@ -94,6 +106,21 @@ class Shared(Base):
 def test_two_attributes_keep_sharing_an_object():
     for each in Shared(), InMemory(Shared).machine, restored(Log.of_level(CURRENT, Shared).replica).machine:
         assert each.pets["rex"] is each.first is not Shared.first
+
+
+class Ledger(Base):
+    account: Account | None
+    token: int
+
+    def __init__(self, first=0):
+        self.account, self.token = Account(first), self.random.getrandbits(60)
+
+
+@pytest.mark.gate
+def test_a_part_with_a_value_gets_copies_of_its_objects():
+    machine = machine_with(Ledger, Ledger(5))
+    parts = machine().value, machine().value, InMemory(machine).machine.value
+    assert [each.account.total for each in parts] == [5] * 3 and parts[0].account is not parts[1].account
 
 
 def test_an_ordinary_value_is_still_converted_to_its_annotation():

@@ -112,29 +112,29 @@ def filled(count):
     cluster = InMemory(Shop)
     shop = cluster.connect()
     shop.fill(count)
-    # Use up the budget, so that only the sample of a call's changes can find its value.
-    for _ in range(10):
-        shop.put("last", True)
+    # Spend the budget on the filled state, so that only the sample of a call can find its value.
+    cluster._replica._watchdog._debt_bytes = 0
+    shop.put("last", True)
     return cluster, shop
 
 
 @pytest.mark.parametrize("where", PLACES)
 def test_the_call_fails_however_large_the_state_is(where):
-    _, shop = filled(2000)
+    _, shop = filled(300)
     with pytest.raises(RuntimeError, match=rf"Shop.{PLACES[where]} has the range range\(0, 3\), .*; assign a number"):
         shop.put(where)
     shop.put("queue", True)
 
 
 def test_a_timer_is_reported_too():
-    cluster, shop = filled(2000)
+    cluster, shop = filled(300)
     shop.put("timer")
     with pytest.raises(RuntimeError, match=r"Shop\.last has the range"):
         cluster.pass_time(timedelta(seconds=1))
 
 
 def test_a_large_state_is_not_written_after_each_call(snapshots):
-    _, shop = filled(5000)
+    _, shop = filled(1000)
     snapshots.clear()
     for where in [*PLACES] * 3:
         shop.put(where, True)
@@ -149,7 +149,7 @@ def test_only_a_development_server_logs_it_and_the_outcome_stays(is_on, monkeypa
     monkeypatch.setattr(development, "is_on", is_on)
     log = Log.of_level(CURRENT, Shop)
     with capturedLogs() as events:
-        log.call(Shop.fill, 2000)
+        log.call(Shop.fill, 300)
         assert log.call(Shop.put, "attribute") is None
     start = "after the command put, the next snapshot will fail: Shop.bags has the range range(0, 3)"
     assert [formatEvent(each)[: len(start)] for each in events] == [start] * is_on

@@ -130,8 +130,8 @@ def _new_values(target: Any, place: Any) -> list[Any]:
         arguments = place if type(place) is tuple else ()
         return [*arguments, *_new_values(target.__self__, next(iter(arguments), None))]
     if isinstance(target, dict):
-        keys = [*islice(dict.__reversed__(target), _END_ITEMS if len(target) > _FEW_ITEMS else None)]
-        keys += [place] if _has_key(target, place) else []
+        newest = islice(dict.__reversed__(target), _END_ITEMS if len(target) > _FEW_ITEMS else None)
+        keys = [place] if place is not None and _has_key(target, place) else [*newest]
         return [*keys, *(dict.__getitem__(target, key) for key in keys)]
     if isinstance(target, list | deque | set) or is_sorted(type(target)):
         if len(target) <= _FEW_ITEMS or isinstance(target, set):

@@ -44,7 +44,7 @@ def _text_of(kind: Any) -> Text | None:
     if kind.__name__ in ("SecretStr", "SecretBytes"):
         return Text(name, str if kind.__name__ == "SecretStr" else bytes, methodcaller("get_secret_value"), kind, True)
     if hasattr(kind, "unicode_string"):
-        return Text(name, str, str, functools.partial(_url, kind))
+        return Text(name, str, str, functools.partial(_rebuilt_url, kind))
     return None
 
 
@@ -61,7 +61,7 @@ def text_named(name: str) -> Text | None:
     return next((each for each in found if each and each.name == name), None)
 
 
-def _url(kind: Any, text: str) -> object:
+def _rebuilt_url(kind: Any, text: str) -> object:
     core, url = sys.modules["pydantic_core"], object.__new__(kind)
     parse = core.MultiHostUrl if hasattr(kind, "hosts") else core.Url
     url._url = parse(text)
