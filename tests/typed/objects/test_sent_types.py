@@ -27,6 +27,7 @@ from txraft.testing import InMemory
 from txraft.typed.calls.methods import decode_outcome, encode_call, encode_result, signature_of
 from txraft.typed.calls.narrowing import METHODS, described, narrow, readability_test
 from txraft.typed.values.encoding import Codec, new_types_in
+from txraft.typed.values.stand_ins import Source
 from txraft.typed.values.types import describe, reads
 
 T = TypeVar("T")
@@ -372,3 +373,16 @@ def test_a_newer_client_sends_what_the_older_type_can_hold(old, new, fitting, un
     is_readable = readability_test(new, described(old))
     assert is_readable(fitting) and not is_readable(unfit)
     assert (readability_test(old, described(new)) or bool)(arrived)
+
+
+@attrs.define
+class Recent:
+    items: list[int]
+
+    def __attrs_post_init__(self):
+        self.items = deque(self.items, maxlen=2)
+
+
+def test_a_conversion_to_a_new_type_in_a_post_init_is_kept_as_in_release_0_15():
+    codec = Codec(Recent, Source.CALL)
+    assert codec.decode(codec.encode({"items": [1, 2, 3]})).items == deque([2, 3])

@@ -557,7 +557,7 @@ def _accepts(new: Method, old: Method, count: int) -> bool:
     return (
         new.is_command == old.is_command
         and count in tags_of("", new.parameters)
-        and all(after.name == before.name and reads(after.type, before.type) for after, before in pairs)
+        and all(after.name == before.name and reads(after.type, before.type, is_sent=True) for after, before in pairs)
     )
 
 
