@@ -5,7 +5,7 @@ import os
 import random
 import subprocess
 import sys
-from collections import defaultdict
+from collections import UserDict, defaultdict
 from dataclasses import dataclass
 
 import pytest
@@ -166,6 +166,7 @@ def pegged():
         (lambda: SortedDict(abs), "tuples that begin with the sort key"),
         (lambda: Registry(a=SecretStr("hunter2")), "inherit from collections.UserDict"),
         (lambda: Registry(a=HttpUrl("http://a:hunter2@b")), "inherit from collections.UserDict"),
+        (UserDict, "a subclass of your own"),
         (lambda: Cents(1), "use int itself"),
         (object, "use None or a member of an enum"),
         (lambda: BUY, "the constant BUY"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import reprlib
+from collections import UserDict, UserList
 from typing import Any
 
 from txraft.typed.values.objects import NO_KEY, is_object
@@ -55,6 +56,8 @@ def _advice_for(value: object) -> str:
         return "a copy would be a different object, so use None or a member of an enum"
     if package_of(kind) == "sortedcontainers" and getattr(value, "key", None) is not None:
         return NO_KEY
+    if kind in (UserDict, UserList):
+        return f"use a subclass of your own, such as `class Items({kind.__name__})`"
     for base in _SUBCLASSED:
         if issubclass(kind, base):
             wrapper = f", or inherit from collections.User{base.__name__.title()}" if base in (dict, list) else ""
