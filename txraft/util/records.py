@@ -93,7 +93,7 @@ class Record:
         """
         if issubclass(self.kind, msgspec.Struct):
             return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
-        if self.has_dict and not self.is_model and (self.fields or not hasattr(self.kind, "__del__")):
+        if self.has_dict and (count > 1 or not self.is_model) and (self.fields or not hasattr(self.kind, "__del__")):
             # To save memory, Python shares attribute names among a class's instances, but only the names that the first
             # instance had. So populate a throwaway instance first.
             first = [object.__new__(self.kind)]
@@ -163,12 +163,14 @@ class Record:
             return [*map(self.slots[name].__get__, records)]
         return [*map(dict.__getitem__, dicts or map(vars, records), repeat(name))]
 
-    def set(self, records: Sequence[object], name: str, values: Iterable[object]) -> None:
-        """Set the attribute `name` of each object to the matching item of `values`, even if the class is frozen."""
+    def set(
+        self, records: Sequence[object], name: str, values: Iterable[object], dicts: Sequence[dict[str, Any]] = ()
+    ) -> None:
+        """Set the attribute `name` of each object to the matching item of `values`, even if it is frozen. See `get`."""
         if name in self.slots:
             deque(map(self.slots[name].__set__, records, values), 0)
-        elif name in self._descriptors or issubclass(self.kind, msgspec.Struct):
-            deque(map(setitem, map(vars, records), repeat(name), values), 0)
+        elif dicts or name in self._descriptors or issubclass(self.kind, msgspec.Struct):
+            deque(map(setitem, dicts or map(vars, records), repeat(name), values), 0)
         else:
             # `setattr` is faster, but would call a `__setattr__` that the class defines.
             assign: Any = setattr if self.kind.__setattr__ is object.__setattr__ else object.__setattr__

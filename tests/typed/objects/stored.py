@@ -34,6 +34,10 @@ class WideNode(Node):
         self.label = label
 
 
+class Pair:
+    __slots__ = "left", "right"
+
+
 class Guarded:
     """No hook may run in a snapshot or a restore."""
 
@@ -230,6 +234,7 @@ VALUES = {
     "attributes in order": lambda: [Bag(a=1, b=2), Bag(b=2, a=1), Bag(), Bag(a=[])],
     "shared": lambda: [bag := Bag(items=(items := [1])), items, {bag: bag}, {bag}],
     "slots": lambda: [Node(1), changed(Node(2), unset=0), WideNode(3, "a")],
+    "full slots": lambda: [changed(Pair(), right=number, left=[]) for number in range(3)],
     "hooks": lambda: [Guarded(1), Guarded(2)],
     "locks": lambda: Account(1, 2),
     "own state": lambda: [Pickled(1), Pickled()],

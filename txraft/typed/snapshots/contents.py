@@ -296,6 +296,21 @@ class _Object(_Attributes):
         row = self._row(vars(value) if self._is_simple else self._mappings([value])[0])
         return row, len(row)
 
+    def _have_only_full_slots(self, values: list[Any]) -> bool:
+        """Return whether the slots of these objects can be read directly, which is faster than through mappings."""
+        about = self._about
+        has_only_slots = not (about.has_dict or self._has_own_state or self._new)
+        return has_only_slots and all(about.have_slot(values, name) for name in about.slots)
+
+    def cases(self, values: list[Any]) -> list[Hashable] | None:
+        return None if self._have_only_full_slots(values) else super().cases(values)
+
+    def columns(self, values: list[Any], step: int = 1) -> list[list[Any]]:
+        header, names, _ = self._select((*self._about.slots,))
+        if not (names and self._about.slots.keys() >= {*names} and self._have_only_full_slots(values)):
+            return super().columns(values)
+        return [[header] * len(values), *(self._about.get(values, name) for name in names)]
+
 
 def _as_attributes(state: Any) -> dict[str, Any]:
     """Return the result of `__getstate__` as attributes. If it isn't a dict of them, it is one without a name."""

@@ -274,6 +274,8 @@ class Reader:
             return (yield from self._as_dicts(size, is_mutable, keys))
         about, kept = record_of(kind), []
         records = about.make(size)
+        # pydantic uses each model's `__dict__` anyway, and bypassing its `__setattr__` is slower.
+        dicts: list[Any] = [*map(vars, records)] if about.is_model else []
         if is_mutable:
             self._numbered(records)
         for key in keys:
@@ -281,7 +283,7 @@ class Reader:
             name = about.fields.get(key, key)
             # Skip a field that this class doesn't have, which a server with a newer version has written.
             if key in about.fields or (key not in fields and (about.has_dict or name in about.slots)):
-                about.set(records, name, values)
+                about.set(records, name, values, dicts)
                 kept.append(name)
         added = [name for key, name in about.fields.items() if key not in fields and name not in kept]
         for name in {*about.fields.values()} - {*kept}:
