@@ -101,5 +101,4 @@ class TypedPlugin(Plugin, ClassPlugin):
         if machine.bug is not None:
             error, lines = machine.bug
             raise MachineError(", ".join([f"{type(error).__name__}: {error}", *lines]))
-        for part in machine.parts.values():
-            part.check()
+        machine.check_parts()

@@ -1,5 +1,6 @@
 """`library` is a module that txraft takes for an installed library, so that it doesn't rewrite its code."""
 
+import collections
 import sys
 import types
 
@@ -87,3 +88,8 @@ def memoized(function):
 library = sys.modules["some_library"] = types.ModuleType("some_library")
 library.__file__ = "/site-packages/some_library.py"
 exec(compile(SOURCE, library.__file__, "exec"), vars(library))
+
+
+def new_table():
+    """Unlike `library`, this module counts as the user's."""
+    return collections.defaultdict(int)

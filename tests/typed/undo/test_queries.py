@@ -6,13 +6,17 @@ import operator
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import Any
 
+import msgspec
+import pydantic
 import pytest
 
 from tests.support.typed_log import Log
 from tests.typed.undo.libraries import library
-from txraft import Machine, command, on_leader, query
+from txraft import Machine, command, keep_changes, on_leader, query
 from txraft.core.levels import CURRENT
+from txraft.parts import Database
 from txraft.testing import InMemory, pass_time
 from txraft.typed.undo.queries import may_store_defaultdict
 
@@ -133,30 +137,122 @@ def test_timers_leave_no_key():
     assert [*memory.machine.counts] == [*plain.counts] == ["added"]
 
 
-@dataclass
-class Shelf:
-    rows: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
+class Watched(Machine):
+    counts: defaultdict[str, int]
 
+    def metrics(self):
+        yield "errors", self.counts["errors"]
 
-class InRecord(Machine):
-    shelves: list[Shelf]
-
-
-class Assigned(Machine):
-    rows: dict[str, int]
-
-    @command
-    def reset(self) -> None:
-        self.rows = collections.defaultdict(int)
-
-
-class OnlyLocal(Machine):
-    rows: dict[str, int]
+    def check(self):
+        assert self.counts["debts"] == 0
 
     @query
-    def grouped(self) -> dict[str, int]:
-        return defaultdict(int, self.rows)
+    def keeping(self) -> None:
+        self.counts["kept"], keep_changes()
 
 
-def test_only_a_machine_that_may_store_a_defaultdict_pays_for_it():
-    assert [*map(may_store_defaultdict, (InRecord, Assigned, OnlyLocal))] == [True, True, False]
+def test_metrics_checks_and_keep_changes_leave_no_key():
+    log = Log.of_level(CURRENT, Watched)
+    assert log.replica.metrics() == {"errors": 0}
+    log.replica.check_parts(), log.ask(Watched.keeping)
+    assert log.replica.machine.counts == {}
+
+
+@pytest.mark.gate
+def test_a_query_of_a_plain_object_with_a_database_leaves_no_key():
+    class WithTables(Watched):
+        db: Database = Database("CREATE TABLE t (n INTEGER) STRICT")
+
+        @query
+        def total(self) -> int:
+            return self.counts["x"] + len(self.db.execute("SELECT * FROM t"))
+
+    assert ((machine := WithTables()).total(), machine.counts) == (0, {})
+
+
+@dataclass
+class Shelf:
+    rows: dict[str, list[int]] = field(default_factory=functools.partial(defaultdict, list))
+
+
+class Rack(msgspec.Struct):
+    rows: dict[str, int] = msgspec.field(default_factory=lambda: defaultdict(int))
+
+
+class Drawer(pydantic.BaseModel):
+    _rows: Any = pydantic.PrivateAttr(default_factory=lambda: defaultdict(int))
+
+
+class Box:
+    def __init__(self, rows):
+        self.rows = rows
+
+
+@pytest.mark.parametrize("record", [Shelf, Rack, Drawer])
+def test_a_default_factory_may_store_a_defaultdict(record):
+    class Store(Machine):
+        records: list[record]
+
+    assert may_store_defaultdict(Store)
+
+
+def test_a_defaultdict_that_only_a_snapshot_has_brought_is_guarded():
+    class Store(Machine):
+        boxes: collections.deque[Box] = collections.deque([Box(defaultdict(int))])
+
+        @query
+        def read(self) -> int:
+            return self.boxes[0].rows["x"]
+
+    log = Log.of_level(CURRENT, Store)
+    assert (log.ask(Store.read), log.replica.machine.boxes[0].rows) == (0, {})
+
+
+Table = defaultdict
+
+
+def assigned(self):
+    self.rows = collections.defaultdict(int)
+
+
+def renamed(self):
+    self.rows = Table(int)
+
+
+def stored_later(self):
+    rows = defaultdict(int)
+    self.rows = rows
+
+
+def inner_stored(self):
+    rows = defaultdict(lambda: defaultdict(int))
+    self.rows = rows["x"]
+
+
+def imported(self):
+    from tests.typed.undo.libraries import new_table
+
+    self.rows = new_table()
+
+
+def only_local(self):
+    rows: defaultdict[str, int] = defaultdict(int)
+    for name in rows:
+        rows[name] += name in rows
+    self.rows = dict(rows) | {name: len(rows) for name, _ in rows.items()}
+
+
+@pytest.mark.parametrize("helper", [assigned, renamed, stored_later, inner_stored, imported, only_local])
+def test_only_a_machine_that_may_store_a_defaultdict_pays_for_it(helper):
+    class Store(Machine):
+        rows: dict[str, int]
+
+        @command
+        def fill(self) -> None:
+            helper(self)
+
+        @query
+        def grouped(self) -> dict[str, int]:
+            return defaultdict(int, self.rows)
+
+    assert may_store_defaultdict(Store) is (helper is not only_local)

@@ -257,6 +257,7 @@ class Reader:
 
     def _containers(self, kind: Any, lengths: list[int], options: list[Any]) -> list[Any]:
         containers: list[Any]
+        self._image.restored.add(kind)
         if kind is deque:
             containers = [deque(maxlen=maxlen) for maxlen in options]
         elif kind is defaultdict:

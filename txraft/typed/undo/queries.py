@@ -3,21 +3,24 @@ Keeps a query from changing the state by reading a missing key of a `defaultdict
 
 Only one server runs a query, so the key would exist on that server alone. If a machine may store a `defaultdict`, its
 queries therefore run in a transaction. That is rolled back if a `defaultdict` has changed. Otherwise it is committed,
-so that caches keep their values. The same holds for `wake_at` and for the `@on_leader` methods.
+so that caches keep their values. The same holds for `wake_at`, `metrics`, `check` and the `@on_leader` methods.
 """
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import copy
 import functools
+import gc
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from types import FunctionType
 from typing import Any
 
 from txraft.typed.model.machine import ENTRY_ATTRIBUTES, Machine
 from txraft.typed.model.transactions import Undo
+from txraft.typed.snapshots.image import image_of
 from txraft.typed.undo.adoption import (
     adopt,
     adopt_machine,
@@ -30,25 +33,67 @@ from txraft.typed.undo.adoption import (
 )
 from txraft.typed.undo.callees import callee
 from txraft.typed.undo.saving import watch
-from txraft.typed.undo.twins import codes_in
+from txraft.typed.undo.twins import codes_in, definition_of
 from txraft.typed.values.encoding import parts_of
 from txraft.typed.values.forms import mark_of
 from txraft.util.written import written_code
 
 
-@functools.cache
 def may_store_defaultdict(machine: Any) -> bool:
-    """Return whether a machine's annotations, its initial values or the code of its commands have a `defaultdict`."""
+    """
+    Return whether a machine's annotations or code may put a `defaultdict` into its state, or a snapshot has done so.
+
+    Initial values and the results of migrations arrive as snapshots, too.
+    """
+    return _has_defaultdict(machine) or (bool(annotations_of(machine)) and defaultdict in image_of(machine).restored)
+
+
+@functools.cache
+def _has_defaultdict(machine: Any) -> bool:
     adopt_machine(machine)
     if any(mark_of(part) is defaultdict for kind in annotations_of(machine) for part in parts_of(kind)):
         return True
-    return any(map(_has_defaultdict, reached_from(classes_of(machine))))
+    return any(map(_provides_defaultdict, reached_from(classes_of(machine))))
 
 
-def _has_defaultdict(value: Any) -> bool:
-    if type(value) is FunctionType and is_own(module_of(value)):
-        return any("defaultdict" in code.co_names for code in codes_in(written_code(value)))
-    return value is defaultdict or type(value) is defaultdict
+def _provides_defaultdict(value: Any) -> bool:
+    """Return whether a value that commands use is a `defaultdict`, or may make one that they store."""
+    if type(value) is not FunctionType:
+        # Such as `partial(defaultdict, int)`.
+        inner = vars(value).values() if issubclass(type(value), type) else gc.get_referents(value)
+        return type(value) is defaultdict or any(each is defaultdict for each in inner)
+    used = {name for code in codes_in(written_code(value)) for name in code.co_names}
+    names = {name for name in used if name == "defaultdict" or value.__globals__.get(name) is defaultdict}
+    if not (names and is_own(module_of(value))):
+        return False
+    return (definition := definition_of(value)) is None or not _is_only_local(definition, names)
+
+
+def _is_only_local(function: ast.AST, names: Container[str]) -> bool:
+    """Return whether each `defaultdict` that a function makes stays in a local variable. `names` mean that class."""
+    parents: dict[Any, Any] = {child: node for node in ast.walk(function) for child in ast.iter_child_nodes(node)}
+    variables = set()
+    for node, parent in parents.items():
+        if isinstance(node, ast.Global | ast.Nonlocal) or (isinstance(node, ast.alias) and node.asname):
+            return False
+        if getattr(node, "id", getattr(node, "attr", None)) not in names:
+            continue
+        match parent, parents.get(parent):
+            case ast.Call(), ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)) if parent.func is node:
+                variables.add(name)
+            case ast.Subscript(), ast.AnnAssign(annotation=annotation) if annotation is parent:
+                pass
+            case _:
+                return False
+    uses = [node for node in parents if isinstance(node, ast.Name) and node.id in variables]
+    return all(type(node.ctx) is ast.Store or _only_reads_items(parents[node]) for node in uses)
+
+
+def _only_reads_items(node: ast.AST) -> bool:
+    match node:
+        case ast.Attribute(attr="items" | "keys" | "values" | "get") | ast.Call(ast.Name("dict" | "len" | "sorted")):
+            return True
+    return isinstance(node, ast.Subscript | ast.Compare | ast.For | ast.comprehension)
 
 
 @functools.cache
@@ -101,6 +146,9 @@ class Reading(Undo):
                 finally:
                     self.rollback()
         return result
+
+    def keep(self) -> None:
+        """Do nothing, because `keep_changes` only applies to commands."""
 
     def _has_changed(self) -> bool:
         targets = self.steps[1::4]

@@ -56,6 +56,18 @@ def rewrite(function: FunctionType, role: Role = Role.NONE) -> bool:
     return True
 
 
+def definition_of(function: FunctionType) -> Definition | None:
+    """Return the syntax tree of a function that has been rewritten. None if it has no usable source."""
+    code = written_code(function)
+    try:
+        with without_warnings():
+            _, definitions = _parsed(code.co_filename, _source_of(function.__globals__, code.co_filename), None)
+        found, _ = _choose(code, definitions[code.co_name, code.co_firstlineno])
+    except (SyntaxError, ValueError):
+        return None
+    return found if id(function.__code__) in KNOWN_CODE else None
+
+
 def codes_in(code: CodeType) -> Iterator[CodeType]:
     """Yield this code, and that of the functions, classes and comprehensions inside it."""
     yield code
@@ -79,7 +91,7 @@ def _twin_of(code: CodeType, file: str, source: str | bytes, pytest: Any, role: 
             written, definitions = _parsed(file, source, pytest)
             if code not in written and id(code) not in _INNER_CODE:
                 return None
-            node, class_name = _definition_of(code, definitions[code.co_name, code.co_firstlineno])
+            node, class_name = _choose(code, definitions[code.co_name, code.co_firstlineno])
             if (module := module_with_twin(node, code, class_name, role)) is None:
                 return code
             compiled = compile(module, file, "exec", code.co_flags & _FUTURE_FLAGS, dont_inherit=True)
@@ -119,7 +131,7 @@ def _parsed(file: str, source: str | bytes, pytest: Any) -> tuple[set[CodeType],
     return {*codes_in(compile(tree, file, "exec", dont_inherit=True))}, definitions
 
 
-def _definition_of(code: CodeType, found: list[tuple[Definition, str]]) -> tuple[Definition, str]:
+def _choose(code: CodeType, found: list[tuple[Definition, str]]) -> tuple[Definition, str]:
     """Choose among the lambdas on one line: return the innermost whose body contains all instructions of `code`."""
     if len(found) == 1:
         return found[0]
