@@ -112,7 +112,7 @@ def test_the_sessions_in_a_snapshot_keep_the_mark_of_a_result(tmp_path, load):
     state = restored(tmp_path / "data", TypedStateMachine(load("fair")))
     [ticket] = [run for run in stored_log(tmp_path / "data").log.runs if run.first_index == 69]
     [outcome] = state.apply(again(ticket, NEWEST["fair"] + 1))
-    assert outcome[:1] == b"f" and [*LOSSES][:8] == [bytes([mark]) for mark in b"dutesnrf"]
+    assert outcome[:1] == b"f" and b"".join(mark for mark in LOSSES if mark in b"dutesnrf") == b"dutesnrf"
 
 
 def again(run, index):

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.releases.test_transactions_after_0_15 import SETTINGS, check_config, refusal_at_start, upgrade
+from tests.releases.after_0_15 import SETTINGS, check_config, refusal_at_start, upgrade
 from tests.releases.upgrading import checked_out
 from tests.support.processes import wait_until
 from tests.support.rollouts import Host, Release, UpgradingCluster, shop

@@ -5,13 +5,13 @@ import shutil
 
 import pytest
 
+from tests.releases.after_0_15 import SETTINGS, check_config, refusal_at_start, upgrade
 from tests.releases.upgrading import checked_out
-from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, run, wait_until
+from tests.support.processes import RAFTCTL, run, wait_until
 from tests.support.rollouts import Cluster, Host, Release, UpgradingCluster, shop
 
 pytestmark = [pytest.mark.full, pytest.mark.cold]
 
-SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000", "state_machine=shop:Shop", "auto_join=yes"]
 MEMBERS = """
 version = {version}
 failures: int
@@ -52,12 +52,6 @@ def old_cluster(tmp_path, tmp_path_factory, stack, size):
     return cluster
 
 
-def upgrade(cluster, host):
-    cluster.upgrade(host)
-    if not any(each.checkout for each in cluster.hosts):
-        wait_until(lambda: all("rules of txraft 0.16" in each.output for each in cluster.hosts), "the new level")
-
-
 def fail(cluster):
     """Make an order fail half way, and enter a wrong password."""
     assert cluster.order(1, name="half") == {None}
@@ -78,21 +72,6 @@ def is_atomic(host):
     found = json.loads(host.raftctl("status", "--json").stdout)["machine"]["is_atomic"]
     assert ("change nothing" if found else "keep their changes") in host.raftctl("status").stdout
     return found
-
-
-def check_config(host, candidate):
-    """Return the refusal of `--check-config`, or an empty text. The server keeps running."""
-    installed = host.release
-    host.install(candidate)
-    done = run([*TWISTD, "raftcore", "--config", "../raft.conf", "--check-config"], host.directory / "app")
-    host.install(installed)
-    return done.stderr if done.returncode else ""
-
-
-def refusal_at_start(host, candidate):
-    host.start(candidate)
-    assert host.process.wait(DEADLINE_S) == 1
-    return host.output.rpartition("--- start")[2]
 
 
 def data_dir(host):

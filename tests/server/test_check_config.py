@@ -175,7 +175,9 @@ async def test_a_renamed_field_is_refused_in_a_deployment_but_not_in_a_backup(pr
     assert await serve_once(project, project.load("shop:Shop", {"shop.py": NOTES})) == ""
     text = "`Note.body` is new instead of `text`, and would have its default in each stored record"
     text += " (if the fields are unrelated, remove one and add the other in two releases)"
-    assert warnings_about(project, {"shop.py": NOTES.replace("text", "body")}) == [text]
+    with pytest.raises(ConfigError) as caught:
+        warnings_about(project, {"shop.py": NOTES.replace("text", "body")})
+    assert text in str(caught.value)
     assert load_backup(project.load("shop:Shop"), max(project.data_dir.glob("snapshots/*"))).notes[0].body == ""
     assert text in await serve_once(project, project.load("shop:Shop"))
 

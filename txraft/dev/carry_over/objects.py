@@ -53,4 +53,4 @@ def repair_of(values: dict[str, Any], old: ClassRecord, kind: type) -> Repair:
 def _factory_of(name: str) -> Callable[[], object] | None:
     if name.startswith("defaultdict(") and (inner := _factory_of(name.partition("(")[2][:-1])):
         return lambda: defaultdict(inner)
-    return sorted_class(name) if name in SORTED else _FACTORIES.get(name)  # type: ignore[no-any-return]
+    return sorted_class(name) if name in SORTED else _FACTORIES.get(name)

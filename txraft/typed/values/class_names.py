@@ -218,5 +218,5 @@ def constants_in(classes: Collection[type]) -> dict[int, str]:
         id(each): name
         for owner in owners
         for name, each in [*vars(owner).items()]
-        if type(each).__eq__ is object.__eq__ and is_object(type(each))  # type: ignore[comparison-overlap]
+        if type(each).__eq__ is object.__eq__ and family_of(type(each)) == OBJECT  # type: ignore[comparison-overlap]
     }
