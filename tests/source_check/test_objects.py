@@ -21,7 +21,7 @@ pytestmark = pytest.mark.gate
 
 PROGRAM = """
 import bisect, functools, heapq, itertools, random, threading, time, uuid
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import MutableMapping
 from dataclasses import InitVar, dataclass, field, replace
 from datetime import datetime
@@ -94,6 +94,27 @@ MODELS = {
         ID,
         "one, two = {'name': name}, {'name': name}\nfill(one)\nfill(two)\nself.items += Item(**one), Item(**two)",
         top="def fill(data):\n    data['id'] = uuid.UUID(int=1)",
+    ),
+    **{
+        f"a factory behind {data}": model(ID + HERE, f"self.items.append({data})", UUID4, NEW, ", new: New")
+        for data in (
+            "Item(**new.model_dump(exclude_unset=True))",
+            "Item(**new.model_dump(mode='json'))",
+            "Item.model_validate(new, from_attributes=True)",
+        )
+    },
+    "a dump that may have the field": model(
+        ID, "self.items.append(Item(**item.model_dump(exclude_none=True)))", more=", item: Item"
+    ),
+    "the order of the set fields": model("", "self.names += item.model_fields_set" + HERE, more=", item: Item"),
+    "a patch of the set fields": model(
+        "", "for it in item.model_fields_set:\n    setattr(self.items[0], it, getattr(item, it))", more=", item: Item"
+    ),
+    "a defaultdict's factory": case(
+        "self.by[name].name = name",
+        UUID4,
+        f"class Item(BaseModel):\n    name: str = ''\n    {ID}{HERE}",
+        "by: defaultdict[str, Item]",
     ),
     "unknown keywords": model(ID, "self.items.append(Item(**self.any))"),
     "an argument's factory": model(ID, "self.items.append(item)", more=", item: Item"),
@@ -266,7 +287,49 @@ STORING = {
 LRU = "def __getitem__(self, key):\n    self.data.move_to_end(key){}\n    return self.data[key]"
 SORTED = "self.all, self.marks, self.by = SortedList(), SortedSet(), SortedDict()\nself.tags, self.log = set(), []"
 
+BUCKET = "class Bucket:\n    def __init__(self):\n        self.n, self.at = 0, time.monotonic(){}"
+CACHED = "@functools.cached_property\ndef extra(self):\n    return {}"
+FILLING = "class Table(UserDict):\n    def __missing__(self, key):\n        {}\n        return 0"
+
 OBJECTS = {
+    "a clock in a defaultdict's class": plain(
+        "self.by = defaultdict(Bucket)", "self.by[name].n += 1", "time.monotonic", BUCKET.format(HERE)
+    ),
+    "a query that reads such a defaultdict": plain(
+        "self.by = defaultdict(Bucket)", "return self.by[name].n", top=BUCKET.format(""), kind="query"
+    ),
+    "a __missing__ that stores": plain(
+        "self.by = Table()", "return self.by[name]", top=FILLING.format("self[key] = 0" + HERE), kind="query"
+    ),
+    "a __missing__ that only returns": plain(
+        "self.by = Table()", "return self.by[name]", top=FILLING.format("pass"), kind="query"
+    ),
+    "a __len__ that changes the state": plain(
+        "self.n = 0", "return len(self)", members=f"def __len__(self):\n    self.n = 0{HERE}", kind="query"
+    ),
+    "a cached list that grows": plain(
+        "pass", f"self.extra.append(name){HERE}\nreturn self.extra", "Box.extra", members=CACHED.format("[]")
+    ),
+    "an assigned cached_property": plain(
+        "pass", f"self.extra += 1{HERE}\nreturn self.extra", "Box.extra", members=CACHED.format("0")
+    ),
+    "a cached index of the state": plain(
+        "self.all = [Node()]",
+        "self.extra[0].hits += 1\nreturn self.extra[0].hits",
+        top=NODE,
+        members=CACHED.format("dict(enumerate(self.all))"),
+    ),
+    **{
+        f"a __getstate__ that returns {state}": plain(
+            "self.tags = set()", "self.tags.add(name)", members=f"def __getstate__(self):\n    return {state}"
+        )
+        for state in ("{'tags': list(self.tags)}" + HERE, "sorted(self.tags)", "self.tags, set(self.tags)")
+    },
+    "a cached memo": plain(
+        "pass",
+        "if amount not in self.extra:\n    self.extra[amount] = amount**2\nreturn self.extra[amount]",
+        members=CACHED.format("{}"),
+    ),
     "a clock": plain("pass", "self.at = time.time()" + HERE, CLOCK),
     "a set of an object": plain("self.tags = set()", "return self.tags.pop()" + HERE, "order of the set"),
     "a list of an object": plain("self.tags = []", "return self.tags.pop()"),

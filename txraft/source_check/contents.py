@@ -42,6 +42,10 @@ class Contents:
             return False
         return not (is_record(kind) or hasattr(kind, "wake_at") or issubclass(kind, enum.Enum | tuple | BaseException))
 
+    def plain_classes(self) -> list[type]:
+        """Return the plain classes whose objects have been stored."""
+        return [*dict.fromkeys(kind for kinds in self._kinds.values() for kind in kinds if self.is_plain(kind))]
+
     def is_field(self, kind: type, name: str) -> bool:
         """Return whether the objects of a plain class have their own attribute of this name."""
         return name in self._assigned_in(kind) or (kind, name, 0) in self._kinds

@@ -11,6 +11,7 @@ from txraft.source_check.values import TIME, Cause, Labels, Origin, State, Varia
 
 _PLAIN = object.__getstate__
 _RESCUE = "docs/typed-machine.md#constants-and-other-variables"
+_UNCACHE = "replace the cached_property with a field, or with an attribute that __init__ assigns"
 
 
 class Finding(NamedTuple):
@@ -106,7 +107,8 @@ class Ledger:
             )
             if any(map(variable.overlaps, self.used)) and not any(map(variable.overlaps, saved)):
                 text = f"changes {variable.site.title}, which isn't part of the state, so a restart forgets the change"
-                yield from (Finding(site, text, _RESCUE, self.advice["variable"]) for site in sites)
+                remedy = _UNCACHE if variable.is_cached else self.advice["variable"]
+                yield from (Finding(site, text, _RESCUE, remedy) for site in sites)
 
     def _stale_caches(self) -> Iterator[Finding]:
         changed = {*self.changed, *(State(each.owner, "__dict__") for each in self.changed), TIME}

@@ -65,6 +65,7 @@ _SEQUENCES = {"builtins.list": list, "builtins.tuple": tuple, "collections.deque
     ("builtins.iter", "builtins.reversed", "itertools.chain", "itertools.cycle"), abc.Iterator
 )
 _DICTS = {"dict": dict, "collections.OrderedDict": OrderedDict, "collections.Counter": Counter}
+_SPECIAL_METHODS = {"builtins.hash": "__hash__", "builtins.len": "__len__"}
 _TEXT_METHODS = {"builtins.str": ("__str__", "__repr__"), "builtins.repr": ("__repr__",)}
 _CALLERS = "builtins.", "functools.", "itertools.", "heapq.", "re."
 """The modules whose functions immediately call a function that they get."""
@@ -77,7 +78,7 @@ _SET_OPERATIONS = {"difference", "intersection", "symmetric_difference", "union"
 
 def call_function(frame: Frame, name: str, call: Arguments) -> Value:
     """Return the result of a library's function or class, such as `builtins.sorted`. `name` is empty if unknown."""
-    if name == "builtins.hash" and (own := frame.call_special(call.first, "__hash__")):
+    if name in _SPECIAL_METHODS and (own := frame.call_special(call.first, _SPECIAL_METHODS[name])):
         return own
     labels = without(call.labels, Cause.ORDER) | _differences(frame, name, call)
     labels |= frame.text_of(call.first, *_TEXT_METHODS[name]) if name in _TEXT_METHODS else NO_LABELS

@@ -20,7 +20,6 @@ from txraft.source_check.values import (
     SHAPE,
     Arguments,
     Cause,
-    State,
     Value,
     container,
     item_kind,
@@ -135,26 +134,33 @@ def _copies(frame: Frame, model: Value) -> dict[Any, Value]:
 
 
 def _dump(frame: Frame, model: Value, call: Arguments) -> Value:
-    """Return the dict of a model's fields. If its keys aren't certain, it has no labels of single fields."""
+    """Return the dict of a model's fields. If an option may leave some out, it has no labels of single fields."""
     kind, options = model.type, {each.arg: each.value for each in call.node.keywords} if call.node else {}
     excluded = [getattr(each, "value", None) for each in getattr(options.get("exclude"), "elts", [None])]
     if "exclude" in options and all(type(each) is str for each in excluded):
         del options["exclude"]
-    has_more = _config_of(kind).get("extra") == "allow" or kind.__pydantic_decorators__.model_serializers
-    may_be_subclass = type(model.place) is State and kind.__subclasses__()
-    if options or has_more or may_be_subclass:
+    if {"by_alias", None} & options.keys() or kind.__pydantic_decorators__.model_serializers or _is_open(model):
         return container(dict, Value(model.labels))
-    fields = _copies(frame, model) | dict.fromkeys(kind.__pydantic_decorators__.computed_fields, Value(model.labels))
+    fields = dict.fromkeys(kind.__pydantic_fields__, Value(model.labels)) if options else _copies(frame, model)
+    fields |= dict.fromkeys(kind.__pydantic_decorators__.computed_fields, Value(model.labels))
     excluded += (name for name, info in kind.__pydantic_fields__.items() if info.exclude)
     kept = {name: each for name, each in fields.items() if name not in excluded}
     # A nested model becomes a dict.
     return Value(kind=dict, fields={name: Value(it.labels) if is_record(it.type) else it for name, it in kept.items()})
 
 
+def _is_open(model: Value) -> bool:
+    """Return whether a model may have further fields, as extras or because it belongs to a subclass."""
+    return _config_of(model.type).get("extra") == "allow" or bool(model.place and model.type.__subclasses__())
+
+
 def _entries_of(data: Value) -> dict[Any, Value]:
-    """Return the entries of what may be a dict. The key `ITEM` stands for unknown keys."""
+    """Return the entries of what may be a dict, or a model's attributes. The key `ITEM` stands for unknown keys."""
+    labels = without(data.all_labels(), Cause.ORDER)
+    if is_model(data.type) and not _is_open(data):
+        return dict.fromkeys([*data.type.__pydantic_fields__, *dir(data.type)], Value(labels))
     if data.kind is not dict or data.fields is None or data.place is not None:
-        return {ITEM: Value(without(data.all_labels(), Cause.ORDER))}
+        return {ITEM: Value(labels)}
     return {key: each for key, each in data.fields.items() if key not in (SHAPE, KEY)}
 
 

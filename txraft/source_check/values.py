@@ -77,11 +77,13 @@ class Variable:
 
     :ivar site: its declaration.
     :ivar key: the attribute or the constant key that is meant, or None for the whole variable.
+    :ivar is_cached: whether it is the value of a `cached_property`.
     """
 
     site: Site
     is_accepted: bool = False
     key: object = None
+    is_cached: bool = False
 
     @property
     def whole(self) -> Variable:
