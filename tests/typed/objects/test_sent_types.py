@@ -320,6 +320,12 @@ def test_a_special_container_is_returned_as_a_dict_or_a_list_in_its_own_order():
     assert [([*each.asks], each.prices) for each in log.ask(Book.view)] == [([0, 1, 2], [0, 1, 2]), ([2, 1, 0], [1, 2])]
 
 
+@pytest.mark.parametrize("kind", [dict[int, int], Mapping[int, int] | None, dict[int, set[int] | int], Any])
+def test_a_special_container_is_passed_for_a_dict_in_its_own_order(kind):
+    (moved := OrderedDict({2: 0, 1: 0})).move_to_end(2)
+    assert [*sent(kind, moved)] == [*sent(kind, SortedDict({2: 0, 1: 0}))] == [1, 2]
+
+
 class Old(Machine):
     mails: Jobs[Any]
 

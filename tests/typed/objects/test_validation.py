@@ -4,6 +4,7 @@ import subprocess
 import sys
 from collections import deque
 from dataclasses import dataclass, make_dataclass
+from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Literal, NamedTuple
 from uuid import UUID, uuid4
@@ -129,6 +130,7 @@ def in_both(kind, value):
         (pydantic.conlist(PositiveInt, min_length=1), [1, 0], "value[1]"),
         (dict[str, deque[pydantic.constr(pattern="^a")]], {"k": ["b"]}, "value.k[0]"),
         (tuple[int, PositiveInt], (0, 0), "value[1]"),
+        (Annotated[datetime, annotated_types.Timezone(...)], datetime(2030, 1, 1), "value"),
         (pydantic.UUID4, UUID(int=1), "value"),
         (pydantic.EmailStr | None, "ann", "value"),
         (HttpUrl, "ftp://example.com", "value"),
@@ -273,6 +275,25 @@ def test_the_server_runs_only_the_rules_that_an_older_class_is_missing():
     for count, why in (6, "less than or equal to 5"), (1, "Assertion failed"):
         with pytest.raises(ValidationError, match=f"value.count: .*{why}"):
             from_other_class(own, older, pin="1", count=count)
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+def test_the_server_runs_a_deprecated_validator_that_an_older_class_is_missing():
+    def is_even(cls, count):
+        assert count % 2 == 0
+        return count
+
+    def kept(pin):
+        return pin
+
+    own, older = order_with(9, kept, even=pydantic.validator("count")(is_even)), order_with(9, kept)
+    assert from_other_class(own, older, pin="1", count=2).count == 2
+    with pytest.raises(ValidationError, match=r"value\.count: Assertion failed"):
+        from_other_class(own, older, pin="1", count=1)
+    own = order_with(9, even=pydantic.validator("count")(is_even))
+    assert from_other_class(own, own, pin="1", count=2).pin == hashed("1")
+    with pytest.raises(ValidationError, match="use the servers' class"):
+        from_other_class(own, order_with(9), pin="1", count=2)
 
 
 def test_a_validator_runs_once_after_a_dataclass_has_become_a_model():

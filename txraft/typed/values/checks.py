@@ -25,7 +25,7 @@ from txraft.typed.values.texts import text_of
 
 Step = Callable[[Any], Any]
 
-_OUTDATED = "the client's class has a different validator here, so the value can't be changed; use the servers' class"
+OUTDATED = "the client's class has a different validator here, so the value can't be changed; use the servers' class"
 
 
 # -- errors
@@ -125,7 +125,7 @@ def checker(places: dict[str, Place]) -> Step:
         before = {name: copy.deepcopy(values[name]) for name in fixed if name in values}
         values = runner()(values)
         for name in (each for each in before if before[each] != values[each]):
-            raise Invalid.of(name, _OUTDATED, None)
+            raise Invalid.of(name, OUTDATED, None)
         return values
 
     return check
@@ -136,7 +136,9 @@ def _with_pydantic(places: dict[str, Place]) -> Step:
     import typing_extensions
 
     def annotation(name: str, place: Place) -> Any:
-        kind, notes = place.kind, [*place.notes]
+        # pydantic ignores a `Timezone`.
+        zones = [functools.partial(_constrained, name, each) for each in place.notes if hasattr(each, "tz")]
+        kind, notes = place.kind, [*place.notes, *map(pydantic.AfterValidator, zones)]
         if rules.is_checked_type(kind) and type_behind(kind) is None:
             kind = Annotated[kind, pydantic.BeforeValidator(_as_text)]
         elif place.inner or not (_is_scalar(kind) or _is_parsed(place)):
@@ -201,12 +203,17 @@ _CONSTRAINTS: dict[str, tuple[Callable[[Any, Any], object], str]] = {
 """The constraints of `annotated_types`, by the attribute that holds their limit."""
 
 
+def _constrained(name: str, note: Any, value: Any) -> Any:
+    for key, (holds, text) in _CONSTRAINTS.items():
+        if value is not None and hasattr(note, key) and not holds(value, limit := getattr(note, key)):
+            raise Invalid.of(name, f"Input should {text.format(limit)}", value)
+    return value
+
+
 def _without_pydantic(places: dict[str, Place]) -> Step:
     def check(name: str, place: Place, value: Any) -> Any:
-        for note in place.notes if value is not None else ():
-            for key, (holds, text) in _CONSTRAINTS.items():
-                if hasattr(note, key) and not holds(value, limit := getattr(note, key)):
-                    raise Invalid.of(name, f"Input should {text.format(limit)}", value)
+        for note in place.notes:
+            _constrained(name, note, value)
         return inside(name, place.inner, value) if place.inner else value
 
     return lambda values: {name: check(name, places[name], value) for name, value in values.items()}

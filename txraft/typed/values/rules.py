@@ -77,6 +77,11 @@ def notes_of_class(kind: Any) -> list[Any]:
     return [*map(_as_note, kind.__pydantic_decorators__.model_validators.values())] if is_validated(kind) else []
 
 
+def deprecated_validators(kind: Any) -> list[Any]:
+    """Return the `validator`s and `root_validator`s of a class of pydantic, which only its constructor can run."""
+    return [*kind.__pydantic_decorators__.validators.values(), *kind.__pydantic_decorators__.root_validators.values()]
+
+
 def _as_note(decorator: Any) -> Any:
     validators = sys.modules["pydantic.functional_validators"]
     return getattr(validators, _VALIDATORS[decorator.info.mode])(decorator.func)
