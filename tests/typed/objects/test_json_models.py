@@ -346,11 +346,21 @@ def test_an_excluded_field_is_left_out_of_a_result_of_any_size_or_depth():
             assert (b"risk" in text, b"cost" in text, b"euros" in text or b'"n' in text) == (False, False, True)
 
 
-@pytest.mark.parametrize("hidden", [Shown(cents=1), SecretStr("hunter2")])
+@pydantic.dataclasses.dataclass
+class Rated:
+    risk: Annotated[int, Field(exclude=True)]
+
+
+@pytest.mark.parametrize("hidden", [Shown(cents=1), SecretStr("hunter2"), Rated(7)])
 def test_a_result_does_not_reveal_a_model_or_a_secret_under_any(hidden):
     for result, value in [(Any, hidden), (Tree, Tree(more={"a": [hidden]})), (Open, Open(extra=hidden))]:
         with pytest.raises(MethodRaised, match="can't be encoded"):
             echo(replica_of(int, result, lambda _, value=value: value), "1")
+
+
+def test_a_dataclass_with_an_excluded_field_is_a_result_where_its_class_is_named():
+    replica = replica_of(int, tuple[Rated, Any], lambda _: (Rated(7), Decimal(1)))
+    assert echo(replica, "1") == [{}, "1"]
 
 
 def test_a_serializer_that_raises_is_a_wrong_result():

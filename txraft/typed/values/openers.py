@@ -31,7 +31,7 @@ from txraft.typed.values.models import (
 from txraft.typed.values.objects import is_sorted
 from txraft.typed.values.records import RECORD, ROW, family_of, field_types
 from txraft.typed.values.texts import text_of
-from txraft.util.fields import is_attrs, is_model, names_of
+from txraft.util.fields import is_attrs, is_model, is_validated, names_of
 from txraft.util.masking import SECRET
 
 Step = Callable[[Any], Any]
@@ -47,6 +47,14 @@ class Unnamed(TypeError):
     """A model or a secret is in a place whose annotation doesn't name its class, so its form would arrive instead."""
 
 
+@functools.cache
+def _needs_name(kind: Any) -> bool:
+    """Return whether the form of a class's objects may reveal what pydantic hides."""
+    if is_validated(kind):
+        return is_model(kind) or any(each.exclude for each in kind.__pydantic_fields__.values())
+    return bool((text := text_of(kind)) and text.is_secret)
+
+
 def opened(
     value: Any, make_set: Step = frozenset, scalar: Step | None = None, is_wide: bool = True, is_named: bool = True
 ) -> Any:
@@ -55,14 +63,14 @@ def opened(
 
     :param scalar: converts each leaf value that isn't of a basic type, such as a date. Deques stay deques then.
     :param is_wide: if False, leave alone what release 0.15 couldn't encode, since old outcomes contain that error.
-    :param is_named: if False, raise `Unnamed` for a model or a secret.
+    :param is_named: if False, raise `Unnamed` for a model, a secret, or a dataclass with an excluded field.
     """
 
     def inner(item: Any) -> Any:
         kind: Any = type(item)
         if kind in _PLAIN:
             return item
-        if not is_named and (_is_model(kind) or ((text := text_of(kind)) and text.is_secret)):
+        if not is_named and _needs_name(kind):
             raise Unnamed(f"it has a {kind.__name__} where the annotation doesn't name that class; annotate it there")
         if _family_of(kind) == RECORD:
             return _open_record(item, {}, inner) if is_wide or not _is_model(kind) else item
