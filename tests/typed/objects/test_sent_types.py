@@ -326,6 +326,14 @@ def test_a_special_container_is_passed_for_a_dict_in_its_own_order(kind):
     assert [*sent(kind, moved)] == [*sent(kind, SortedDict({2: 0, 1: 0}))] == [1, 2]
 
 
+def test_a_query_that_returns_a_plain_object_gets_advice():
+    class Guest:
+        pass
+
+    with pytest.raises(TypeError, match="a dataclass instead of a plain object"):
+        encode_result(signature_of(query(lambda self: None)), [Guest()])
+
+
 class Old(Machine):
     mails: Jobs[Any]
 
