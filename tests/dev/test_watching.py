@@ -8,7 +8,9 @@ import sys
 import pytest
 
 from tests.support.processes import run
-from txraft.dev.watching import Digests, digest_of
+from txraft.dev.watching import Digests, ImportWatch, digest_of
+from txraft.user_code.dependencies import Source
+from txraft.user_code.import_trace import FileManifest
 
 # In a process of its own, since an audit hook stays for ever.
 IMPORT = """
@@ -37,6 +39,13 @@ def test_a_failed_import_reports_what_it_has_read_and_missed_despite_stale_bytec
     read = [str(tmp_path / name) for name in ("shop.py", "rates.txt")]
     assert {path: digest for path, digest in files.items() if digest} == {path: digest_of(path) for path in read}
     assert files[str(tmp_path / "new.py")] == ""
+
+
+def test_a_search_for_plugins_on_the_import_path_is_not_watched(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    manifest, files = FileManifest(listings={str(tmp_path): [], (rates := str(tmp_path / "rates")): []}), {}
+    ImportWatch(files.__setitem__).add_source(Source({}, {}, frozenset(), [], manifest, {}, "", "", []))
+    assert [*files] == [rates]
 
 
 def test_only_the_content_counts(tmp_path):

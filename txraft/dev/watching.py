@@ -148,8 +148,10 @@ class ImportWatch:
         for name in source.absent:
             self._add_missing(name, roots)
         if (file_manifest := source.file_manifest) is not None:
+            # Libraries such as pydantic list each directory on `sys.path`, in order to find their plugins.
+            searched = {*map(os.path.abspath, sys.path)} - {os.path.dirname(each.path) for each in source.files}
             for path in (
-                *file_manifest.listings,
+                *(path for path in file_manifest.listings if path not in searched),
                 *(path for path, mark in file_manifest.marks.items() if mark == MISSING),
             ):
                 self._add(path)
