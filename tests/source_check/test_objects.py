@@ -81,6 +81,10 @@ CREATE = "self.items.append(Item(**new.model_dump()))"
 
 MODELS = {
     "a default factory": model(ID + HERE, told="Item.id " + UUID4),
+    "a lambda as a factory": model(
+        "at: float = Field(default_factory=lambda: time.time())" + HERE,
+        told="Item.at .* pass the field",
+    ),
     "a clock as a factory": model("at: datetime = Field(default_factory=datetime.now)" + HERE, told="now"),
     "a factory in Annotated": model("at: Annotated[float, Field(default_factory=time.time)]" + HERE, told=CLOCK),
     "a factory that takes the data": model(

@@ -82,6 +82,7 @@ class Ledger:
         for origin in sorted(found, key=lambda each: (each.site, each.name)):
             is_setting = origin.is_constant and origin.cause is Cause.ENVIRONMENT
             advice = self.advice["setting" if is_setting else origin.cause]
+            advice = f"pass the field where {user} builds the object, and {advice}" if origin.is_default else advice
             self.add(Finding(origin.site, f"{_fault(origin, str(user))}; {advice}"))
 
     def is_state(self, attribute: State) -> bool:

@@ -44,12 +44,14 @@ class Origin:
 
     :ivar name: the function or the set that the value comes from.
     :ivar is_constant: whether the value was computed at import time. Then `site` is the constant's declaration.
+    :ivar is_default: whether a field's default factory has computed the value.
     """
 
     cause: Cause
     name: str
     site: Site
     is_constant: bool = False
+    is_default: bool = False
 
 
 @attrs.frozen(cache_hash=True)
