@@ -170,6 +170,8 @@ CHANGES = {
     "deleted": lambda line: delattr(line, "tags"),
     "list": lambda line: line.tags.append(1),
     "vars": lambda line: (vars(line).update(count=7), setattr(line, "tags", [])),
+    "unbound": lambda line: (BaseModel.__setattr__(line, "count", 5), line.__setattr__("tags", [])),
+    "by the validator": lambda line: line.__pydantic_validator__.validate_assignment(line, "count", 6),
     "again": lambda line: line.__init__(count=3),
     "validator": lambda line: Line(tags=line.tags),
     "library": lambda line: library.call(setattr, line, "count", 4),
