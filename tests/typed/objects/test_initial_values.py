@@ -2,6 +2,7 @@
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass
+from random import Random
 from typing import Annotated, Any
 
 import pytest
@@ -24,7 +25,9 @@ from tests.typed.objects.stored import (
 )
 from txraft import Machine, migration, query
 from txraft.core.levels import CURRENT, Level
+from txraft.errors import WrongVersion
 from txraft.testing import InMemory
+from txraft.typed.model import machine as model
 from txraft.typed.snapshots.initial import whole_attributes
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -71,7 +74,7 @@ class Meter:
         (Quota, lambda: Quota(2)),
         (Meter, lambda: changed(Meter("a"), reading=5)),
         (Pet, Dog),
-        (list[Pet], lambda: [Pet()] * 2),
+        (list[Pet], lambda: [Dog()] * 2),
         (list[Any], lambda: (items := [], items.append(items))[0]),
         (deque[int], lambda: deque([1], maxlen=5)),
         (defaultdict[str, Any], lambda: defaultdict(list)),
@@ -99,13 +102,54 @@ def exactly(value):
 class Shared(Base):
     first: Pet = Pet("rex")
     pets: dict[str, Pet] = {"rex": first}
-    others: list[int]
+    owner: Bag = Bag(pet=first)
+    grid: list[list[int]] = [[0] * 2] * 2
+    default: Pet = Pet("tom")
+    current: Pet = default
 
 
 @pytest.mark.gate
-def test_two_attributes_keep_sharing_an_object():
+def test_values_share_objects_only_with_a_value_that_needs_a_snapshot():
     for each in Shared(), InMemory(Shared).machine, restored(Log.of_level(CURRENT, Shared).replica).machine:
-        assert each.pets["rex"] is each.first is not Shared.first
+        assert each.pets["rex"] is each.first is each.owner.pet is not Shared.first
+        assert each.grid[0] is not each.grid[1] and each.current is not each.default
+
+
+class Drawn(Base):
+    account: Account | None
+    accounts: Any
+
+    def __init__(self):
+        self.account = Account(self.random.getrandbits(60))
+        self.accounts = [self.account]
+
+
+def test_a_part_that_draws_its_values_keeps_their_shared_objects():
+    part = model.make(machine_with(Drawn, Drawn()), Random(1)).value
+    assert part.accounts == [part.account] and part.account.total != Drawn().account.total
+
+
+def test_an_object_that_a_part_shares_with_its_owner_is_refused():
+    class Bank(Base):
+        ledger: Ledger
+        main: Account | None
+
+        def __init__(self):
+            self.main = self.ledger.account
+
+    with pytest.raises(TypeError, match=r"ledger.account and main share an object"):
+        TypedStateMachine(Bank)
+
+
+def test_a_new_attribute_may_not_share_an_object_with_a_stored_one():
+    def later(book):
+        members = {"__annotations__": {"index": Bag}, "index": Bag(book=book), "version": 2}
+        return log.replayed(type("Shop", (first,), members))
+
+    log = Log.of_level(CURRENT, first := machine_with(Bag, Bag()))
+    later(Bag()).require_sound_edit(False, False)
+    with pytest.raises(WrongVersion, match=r"Shop.index shares an object with that of value"):
+        later(first.value).require_sound_edit(False, False)
 
 
 class Ledger(Base):
@@ -223,6 +267,20 @@ def test_a_constant_that_only_equals_itself_is_refused():
 
     with pytest.raises(TypeError, match="wouldn't equal the constant SENTINEL"):
         Book()
+
+
+SEEDS = {"ann": [Bag(total=1)]}
+
+
+def test_an_object_in_a_constant_table_may_be_an_initial_value_but_a_command_may_not_store_it():
+    class Book(Base):
+        carts: dict[str, list[Bag]] = SEEDS
+
+    replica = Log.of_level(CURRENT, Book).replica
+    assert restored(replica).machine.carts["ann"][0].total == 1
+    replica.machine.carts["bo"] = [SEEDS["ann"][0]]
+    with pytest.raises(ValueError, match="wouldn't equal the constant in SEEDS"):
+        replica.snapshot()
 
 
 def test_a_server_refuses_what_init_assigns_if_no_entry_can_hold_it():

@@ -7,12 +7,15 @@ import subprocess
 import sys
 from collections import UserDict, defaultdict
 from dataclasses import dataclass
+from datetime import datetime, time
+from pathlib import PurePosixPath
 
 import pytest
 from packaging.specifiers import SpecifierSet
-from pydantic import HttpUrl, SecretStr
+from pydantic import HttpUrl, SecretStr, TypeAdapter
 from sortedcontainers import SortedDict, SortedList, SortedSet
 
+from tests.support.typed_log import Log
 from tests.typed.objects.stored import (
     VALUES,
     Account,
@@ -23,13 +26,14 @@ from tests.typed.objects.stored import (
     Path,
     Reduced,
     Store,
+    changed,
     described,
     digests,
     holding,
     restored,
     ring,
 )
-from txraft.core.levels import Level
+from txraft.core.levels import CURRENT, Level
 from txraft.typed.snapshots import writer
 from txraft.typed.snapshots.image import image_of
 from txraft.typed.snapshots.reader import Reader
@@ -205,3 +209,69 @@ def test_post_init_creates_again_only_the_objects_that_cannot_be_stored():
     other = restored(replica)
     assert other.machine.value.counter.calls == 2 and other.machine.value.side is BUY
     assert other.machine.value.helper.inner.more[0].run is len and digests(other) == digests(replica)
+
+
+@dataclass
+class Rule:
+    test: object
+
+
+@dataclass
+class Checked:
+    kind: int
+
+    def __post_init__(self):
+        self.helper = [Bag(rules=[Rule(len)]), Line(link=len), frozenset({Path(1)})][self.kind]
+
+
+@pytest.mark.parametrize("level", [Level.V0_15, CURRENT])
+@pytest.mark.parametrize("kind", range(3))
+def test_a_helper_that_cannot_be_stored_is_still_recreated_once_commands_are_transactions(kind, level):
+    other = restored(replica := holding(Checked(kind), Shelf, level))
+    assert type(other.machine.value.helper) is type(replica.machine.value.helper)
+    assert digests(other) == digests(replica)
+
+
+# -- values of other kinds
+
+
+@pytest.mark.parametrize("text", ["10:00Z", "10:00+02:00", "2030-01-01T10:00Z", "2030-01-01T10:00-05:30"])
+def test_a_time_that_pydantic_has_parsed_is_stored(text):
+    other = restored(replica := holding(value := TypeAdapter(datetime | time).validate_python(text)))
+    assert other.machine.value.isoformat() == value.isoformat() and digests(other) == digests(replica)
+
+
+class Folder:
+    root = PurePosixPath("/")
+
+    def move(self, root):
+        self.root = root
+
+
+def test_a_default_in_the_class_need_not_be_storable():
+    replica = holding(Folder(), Shelf)
+    assert digests(restored(replica)) == digests(replica) != digests(holding(changed(Folder(), root="/a"), Shelf))
+
+
+@pytest.mark.gate
+def test_a_migration_keeps_the_factory_of_a_defaultdict(project):
+    source = """
+from collections import defaultdict
+from dataclasses import dataclass
+from txraft import Machine, migration, query
+
+@dataclass
+class Stock:
+    count: int = 0
+
+class Shop(Machine):
+    stock: defaultdict[str, Stock]
+
+    @query
+    def get(self) -> None: ...
+"""
+    later = f"import old{source}    version = 2\n    @migration\n    def up(self, old: old.Shop) -> None: ...\n"
+    shop = project.load("shop:Shop", {"shop.py": later, "old.py": source})
+    log = Log.of_level(CURRENT, shop, sys.modules["old"].Shop)
+    assert not log.migrate(CURRENT)
+    assert type(log.replica.machine.stock["tea"]) is sys.modules["shop"].Stock

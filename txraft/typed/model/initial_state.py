@@ -72,9 +72,7 @@ class InitialState:
         """Prepare the copies of the values that an encoding would change. Return the attributes that have no other."""
         values = self._values
         if all(_is_simple(value) and not is_state_only(self._types[name]) for name, value in values.items()):
-            containers = [id(each) for each in values.values() if type(each) not in PLAIN]
-            if len({*containers}) == len(containers):
-                return []
+            return []
         # Imported only here, since most classes don't need snapshots in a unit test.
         from txraft.typed.snapshots.image import Image
         from txraft.typed.snapshots.initial import read_whole, stored_whole

@@ -13,7 +13,8 @@ from typing import Any
 from txraft.typed.model.machine import ARGUMENTS, Machine, Unsaved, attributes_of, part_types
 from txraft.typed.model.scope import drawing_from, entered
 from txraft.typed.snapshots.digest import digest_of
-from txraft.typed.values.encoding import Codec, is_state_only
+from txraft.typed.snapshots.initial import copies_of_state
+from txraft.typed.values.encoding import Codec
 
 
 def redraw(part: Machine, kind: Any) -> None:
@@ -33,11 +34,12 @@ def _digest(value: object) -> bytes:
 
 
 def _replace_unchanged(part: Machine, before: Machine, after: Machine, kind: Any) -> None:
+    whole = copies_of_state(after, kind)
     for name, each in attributes_of(kind, is_part=True).items():
         own, old = vars(part)[name], vars(before)[name]
-        encode = _digest if is_state_only(each) else Codec(each).encode
+        encode = _digest if id(vars(after)[name]) in whole else Codec(each).encode
         # A record may have no `__eq__`, and the encoding of a set depends on its order.
         if own == old or encode(own) == encode(old):
-            vars(part)[name] = copy.deepcopy(vars(after)[name])
+            vars(part)[name] = copy.deepcopy(vars(after)[name], {**whole})
     for name, inner in part_types(kind).items():
         _replace_unchanged(vars(part)[name], vars(before)[name], vars(after)[name], inner)

@@ -225,6 +225,17 @@ def _header(names: Sequence[str]) -> bytes:
     return blake2b(b"".join(map(form.of_plain, names)), digest_size=8).digest()
 
 
+def _has_digest(value: object) -> bool:
+    """Return whether a class attribute can be hashed. It isn't stored, so it may be anything, such as a `Path`."""
+    from txraft.typed.snapshots.digest import digest_of
+
+    try:
+        digest_of(value, lambda count: None)
+    except TypeError:
+        return False
+    return True
+
+
 class _Attributes(Shape):
     """
     Reads the attributes that no class declares as fields. Each object may have different ones.
@@ -239,7 +250,8 @@ class _Attributes(Shape):
         self._omitted = {*omitted, *self._new}
         # A server that has replayed an object's creation has assigned such a default, and one that has restored the
         # object may have left it to the class.
-        self._defaults = {name: defaults[name] for name in fields.recorded(kind) or () if name in defaults}
+        names = [name for name in fields.recorded(kind) or () if name in defaults]
+        self._defaults = {name: defaults[name] for name in names if _has_digest(defaults[name])}
         self._select = functools.lru_cache(4096)(self._selection)
 
     def _selection(self, layout: tuple[str, ...]) -> _Selection:

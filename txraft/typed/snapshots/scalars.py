@@ -16,6 +16,7 @@ import msgspec
 
 from txraft.errors import WrongVersion
 from txraft.typed.snapshots.unwritable import NotStorable
+from txraft.typed.values.substitutes import package_of
 from txraft.util.real_time import dt
 
 UNDO_ADVICE = "Undo this edit, or write a migration; see docs/migrations.md"
@@ -36,6 +37,14 @@ def _plain_time(value: dt.datetime | dt.time) -> object:
     elif zone is not None:
         raise NotStorable(zone, "use datetime.timezone or zoneinfo.ZoneInfo")
     return value.replace(tzinfo=None).isoformat(), value.fold, place
+
+
+def with_standard_zones(values: list[Any]) -> list[Any]:
+    """Return these datetimes or times with a `datetime.timezone` for each fixed offset that pydantic has parsed."""
+    parsed = {kind for kind in {*map(type, map(attrgetter("tzinfo"), values))} if package_of(kind) == "pydantic_core"}
+    if not parsed:
+        return values
+    return [it.replace(tzinfo=dt.timezone(it.utcoffset())) if type(it.tzinfo) in parsed else it for it in values]
 
 
 def _time(kind: Any, plain: Any) -> object:

@@ -12,7 +12,7 @@ import contextlib
 import functools
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
-from itertools import count
+from itertools import chain, count
 from typing import Any
 
 from txraft.typed.snapshots import digest_format as form
@@ -41,7 +41,8 @@ class SetOrder:
 
     def sorted(self, items: Collection[Any]) -> Collection[Any]:
         """Return the items of a set in order."""
-        if len(items) < 2 or ATOMS.issuperset(map(type, items)):
+        kinds = {*map(type, items)}
+        if len(items) < 2 or ATOMS.issuperset(map(type, chain.from_iterable(items)) if kinds == {tuple} else kinds):
             return sorted_items(items)
         return self._sorted(items, lambda item: self._places.get(id(item), []))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal
 from itertools import chain, islice
 from typing import Any
@@ -13,10 +14,11 @@ from txraft.typed.snapshots.unwritable import NotStorable
 from txraft.typed.values.class_names import Classes
 from txraft.typed.values.encoding import PLAIN
 from txraft.typed.values.objects import LOCKS, NO_KEY, has_own_state, is_sorted, state_of, why_unstorable
-from txraft.typed.values.records import OBJECT, RECORD, attributes_of, family_of
+from txraft.typed.values.records import ENUM, OBJECT, RECORD, ROW, attributes_of, family_of
 from txraft.typed.values.texts import text_of
 from txraft.util.fields import is_attrs
 from txraft.util.real_time import dt
+from txraft.util.records import record_of
 
 MODEL, STATE, TEXT, LOCK = "model", "state", "text", "lock"
 """The codes of the columns that aren't named after a class or a family. See `image`."""
@@ -81,9 +83,8 @@ class Storable:
             return None
         if isinstance(factory, type):
             name = factory.__name__ if factory in FACTORIES.values() else self._classes.name_of(factory)
-            if FACTORIES.get(name) is factory or (name and (is_sorted(factory) or family_of(factory) == OBJECT)):
-                return name
-            if self._classes.find(RECORD, name) is factory:
+            is_users = family_of(factory) in (RECORD, OBJECT)
+            if name and (is_users or is_sorted(factory) or FACTORIES.get(name) is factory):
                 return name
         raise NotStorable(factory, _FACTORY_ADVICE)
 
@@ -94,15 +95,25 @@ class Storable:
             constant = next(each for each in objects if id(each) in constants)
             raise NotStorable(
                 constant,
-                f"a copy wouldn't equal the constant {constants[id(constant)]}, so use a member of an enum, define "
+                f"a copy wouldn't equal the constant {constants[id(constant)][0]}, so use a member of an enum, define "
                 "`__eq__`, or create a new object here",
             )
+
+    def require_hashable(self, items: list[Any], is_open: Callable[[object], bool] = lambda _: False) -> None:
+        """
+        Refuse a frozenset's items if a plain object's `__hash__` may need data that a restore sets only later.
+
+        :param is_open: returns whether a plain object is still incomplete when a restore reaches the frozenset.
+        """
+        for each in _hashed_objects(items) if self._classes.is_wide else ():
+            if not _is_complete(each, is_open):
+                raise NotStorable(each, "it is in a frozenset, which is restored before its hash can be, so use a set")
 
     def can_store(self, values: list[Any]) -> bool:
         """
         Return whether a snapshot stores these values of a record's attribute that isn't a field. This doesn't raise.
 
-        It follows containers and plain objects, but not the fields of records.
+        Unless `Classes.is_wide`, it follows only containers, as release 0.15 did.
         """
         if ATOMS.issuperset(map(type, values)):
             return True
@@ -118,14 +129,17 @@ class Storable:
                 # Omit instances of attrs classes unless an annotation names one, as stored snapshots do.
                 if any(map(is_attrs, groups)) and not self._classes.has_attrs:
                     return False
-                values, depth = [*chain.from_iterable(map(self.inside, groups, groups.values()))], depth + 1
+                values, depth = [], depth + 1
+                for kind, group in groups.items():
+                    inner = self.inside(kind, group)
+                    values += inner if self._classes.is_wide or kind in _COLLECTIONS else ()
             if not values:
                 self._accepted |= seen
             return True
         return False
 
     def inside(self, kind: Any, values: list[Any], limit: int | None = None) -> list[Any]:
-        """Check values of a type that isn't in `ATOMS`. Return up to `limit` items, or a plain object's attributes."""
+        """Check values of a type that isn't in `ATOMS`. Return up to `limit` items, or their attributes."""
         if self._classes.is_wide and (kind in LOCKS or text_of(kind)):
             return []
         if kind not in _COLLECTIONS:
@@ -133,9 +147,14 @@ class Storable:
         if kind in _COLLECTIONS or is_sorted(kind):
             self.options_of(kind, values)
             sides = [values, map(kind.values, values)] if issubclass(kind, dict) else [values]
-            return [item for each in sides for item in islice(chain.from_iterable(each), limit)]
-        if family_of(kind) != OBJECT:
+            items = [item for each in sides for item in islice(chain.from_iterable(each), limit)]
+            if kind is frozenset:
+                self.require_hashable(items)
+            return items
+        if family_of(kind) == ENUM:
             return []
+        if family_of(kind) == ROW:
+            return [*chain.from_iterable(values)]
         self.require_no_constant(values)
         return stored_in(kind, values)
 
@@ -160,8 +179,58 @@ def _has_only_attributes(state: Any) -> bool:
 
 
 def stored_in(kind: type, objects: list[Any]) -> list[Any]:
-    """Return the values that a snapshot stores for these objects of one plain class, or may for records."""
+    """Return the values that a snapshot stores for these objects of one class, except those it may omit."""
     if family_of(kind) == OBJECT and has_own_state(kind):
         return states_of(objects)
     about = attributes_of(kind)
-    return [it for each in about.mappings(objects) for name, it in each.items() if name not in about.cached]
+    pairs = chain.from_iterable(map(dict.items, about.mappings(objects)))
+    if about.has_post_init:
+        return [value for name, value in pairs if name in about.fields.values()]
+    return [value for name, value in pairs if name not in about.cached]
+
+
+# -- frozensets
+
+
+def has_own_hash(kind: Any) -> bool:
+    return kind.__hash__ is not object.__hash__
+
+
+def _hashed_in(value: Any) -> Iterable[Any]:
+    """Return the items of a tuple or a frozenset, or the fields of a record."""
+    if isinstance(value, tuple | frozenset):
+        return value
+    fields = record_of(value.__class__).fields.values() if family_of(type(value)) == RECORD else ()
+    return [getattr(value, name, None) for name in fields]
+
+
+def _hashed_objects(items: list[Any]) -> Iterator[Any]:
+    """Yield the plain objects whose own `__hash__` is called to hash these items."""
+    waiting, seen = [*items], set()
+    while waiting:
+        kind = type(value := waiting.pop())
+        if kind not in PLAIN and has_own_hash(kind) and id(value) not in seen:
+            seen.add(id(value))
+            if family_of(kind) == OBJECT:
+                yield value
+            else:
+                waiting += _hashed_in(value)
+
+
+def _is_complete(start: object, is_open: Callable[[object], bool]) -> bool:
+    """Return whether a reader has all that an object leads to, as soon as it has read the object's column."""
+    waiting, seen = [start], set()
+    while waiting:
+        kind: Any = type(value := waiting.pop())
+        if kind in PLAIN or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if CONTAINERS.get(kind.__name__) is kind or is_sorted(kind):
+            return False
+        if family_of(kind) != OBJECT:
+            waiting += _hashed_in(value)
+        elif has_own_state(kind) or is_open(value):
+            return False
+        else:
+            waiting += stored_in(kind, [value])
+    return True

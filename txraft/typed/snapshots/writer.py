@@ -12,16 +12,16 @@ from typing import Any, cast
 import msgspec
 
 from txraft.typed.snapshots.contents import Fields, Shape, shape_of
-from txraft.typed.snapshots.scalars import SCALARS, plain_member
+from txraft.typed.snapshots.scalars import SCALARS, plain_member, with_standard_zones
 from txraft.typed.snapshots.set_order import SetOrder
-from txraft.typed.snapshots.storable import CONTAINERS, LOCK, MODEL, STATE, TEXT, Storable, states_of, stored_in
+from txraft.typed.snapshots.storable import CONTAINERS, LOCK, MODEL, STATE, TEXT, Storable, has_own_hash, states_of
 from txraft.typed.snapshots.unwritable import NotStorable
 from txraft.typed.values.class_names import Classes
 from txraft.typed.values.encoding import PLAIN, sorted_items
-from txraft.typed.values.objects import LOCKS, has_own_state, is_sorted, object_of
+from txraft.typed.values.objects import LOCKS, has_own_state, object_of
 from txraft.typed.values.records import ENUM, OBJECT, RECORD, ROW, family_of
 from txraft.typed.values.texts import text_of
-from txraft.util.real_time import real_class
+from txraft.util.real_time import dt, real_class
 from txraft.util.records import Record, extras_of, given_in, private_in, record_of
 
 PIECE_BYTES = 64 << 10
@@ -111,6 +111,8 @@ class Writer:
             return _mixed(values, map(real.__getitem__, map(type, values)))
         kind = real[kinds.pop()]
         if kind in SCALARS:
+            if kind in (dt.datetime, dt.time) and self._classes.is_wide:
+                values = with_standard_zones(values)
             shared = self._shared(values) if kind is bytearray else None
             return shared or ([kind.__name__, [*map(SCALARS[kind][0], values)]], ())
         if kind is tuple or kind is frozenset:
@@ -247,32 +249,17 @@ class Writer:
         """
         kinds = {*map(type, items)} - PLAIN
         for kind in kinds:
-            if family_of(kind) == RECORD and _has_own_hash(kind):
+            if family_of(kind) == RECORD and has_own_hash(kind):
                 for item in items:
                     if type(item) is kind and id(item) in self._numbers:
                         raise NotStorable(item, "it is in a frozenset and elsewhere, so freeze its class, or use a set")
-        for each in _hashed_objects(items) if kinds and self._classes.is_wide else ():
-            if not self._is_complete(each):
-                raise NotStorable(each, "it is in a frozenset, which is restored before its hash can be, so use a set")
+        if kinds:
+            self._storable.require_hashable(items, self._is_open)
 
-    def _is_complete(self, start: object) -> bool:
-        """Return whether a reader has all that an object leads to, as soon as it has read the object's column."""
-        waiting, seen = [start], set()
-        while waiting:
-            kind: Any = type(value := waiting.pop())
-            if kind in PLAIN or id(value) in seen:
-                continue
-            seen.add(id(value))
-            if CONTAINERS.get(kind.__name__) is kind or is_sorted(kind):
-                return False
-            if family_of(kind) == OBJECT:
-                number = self._numbers.get(id(value), -1)
-                if has_own_state(kind) or any(number in numbers for numbers, _ in self._open):
-                    return False
-                waiting += stored_in(kind, [value])
-            else:
-                waiting += _hashed_in(value)
-        return True
+    def _is_open(self, value: object) -> bool:
+        """Return whether the attributes of a plain object are being written."""
+        number = self._numbers.get(id(value), -1)
+        return any(number in numbers for numbers, _ in self._open)
 
 
 class ExactWriter(Writer):
@@ -322,31 +309,6 @@ def _layouts(about: Record, mappings: Sequence[Iterable[str]]) -> list[tuple[str
         layouts = layouts[:1]
     stored = {each: (*(name for name in each if name not in about.cached),) for each in {*layouts}}
     return [*map(stored.__getitem__, layouts)]
-
-
-def _has_own_hash(kind: Any) -> bool:
-    return kind.__hash__ is not object.__hash__
-
-
-def _hashed_in(value: Any) -> Iterable[Any]:
-    """Return the items of a tuple or a frozenset, or the fields of a record."""
-    if isinstance(value, tuple | frozenset):
-        return value
-    fields = record_of(value.__class__).fields.values() if family_of(type(value)) == RECORD else ()
-    return [getattr(value, name, None) for name in fields]
-
-
-def _hashed_objects(items: list[Any]) -> Iterator[Any]:
-    """Yield the plain objects whose own `__hash__` is called to hash these items."""
-    waiting, seen = [*items], set()
-    while waiting:
-        kind = type(value := waiting.pop())
-        if kind not in PLAIN and _has_own_hash(kind) and id(value) not in seen:
-            seen.add(id(value))
-            if family_of(kind) == OBJECT:
-                yield value
-            else:
-                waiting += _hashed_in(value)
 
 
 def _mixed(values: list[Any], cases: Iterable[Hashable]) -> Column:

@@ -18,15 +18,23 @@ from __future__ import annotations
 
 import copy
 import functools
+import gc
 import inspect
 import sys
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import takewhile
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import repeat, takewhile
+from types import MappingProxyType
+from typing import Any
 
 from txraft.typed.values.objects import is_object, is_sorted
 from txraft.typed.values.own_modules import OwnModules
 from txraft.typed.values.records import OBJECT, RECORD, family_of
 from txraft.util.fields import is_attrs, is_model
+
+_TABLES = dict, list, tuple, set, frozenset, MappingProxyType
+
+Constants = dict[int, tuple[str, object]]
+"""Plain objects by `id`, each with its place in the code, such as "OPEN" or "in STATES"."""
 
 
 class Classes:
@@ -56,7 +64,7 @@ class Classes:
         self._found: dict[tuple[str, str], list[type]] = {}
         self._recorded: Mapping[str, type | None] | None = None
         self._recorded_names: dict[type | None, str] = {}
-        self._may_be_new = True
+        self._may_be_new = self._guards_items = True
 
     def under(
         self, is_wide: bool, recorded: Mapping[str, type | None] | None = None, may_be_new: bool = True
@@ -97,6 +105,8 @@ class Classes:
             if family_of(kind) == OBJECT:
                 return "its class belongs to a library, so keep its data in a class of your own"
             return "name its class in an annotation"
+        if "[" in kind.__name__:
+            return "name this generic class with its arguments in an annotation, or leave them out"
         if "<locals>" in kind.__qualname__:
             return "name its class in an annotation, or define it at the top of the machine's module"
         return f"import {kind.__module__} at the top of the machine's module, and define the class at its top level"
@@ -135,10 +145,16 @@ class Classes:
         """The user's classes that have a family, by full name."""
         return _reached(*self._roots)
 
-    @functools.cached_property
-    def constants(self) -> dict[int, str]:
-        """The names of the plain objects that no snapshot may copy, by `id`. See `constants_in`."""
-        return constants_in(self.reached.values())
+    @property
+    def constants(self) -> Constants:
+        """The plain objects that no snapshot may copy."""
+        return _constants(*self._roots, self._guards_items)
+
+    def with_copies(self) -> Classes:
+        """Return a copy whose `constants` omit the items of a module's containers."""
+        other = copy.copy(self)
+        other._guards_items = False
+        return other
 
     def declares(self, kind: type) -> bool:
         """Return whether an annotation of the machine or of one of its parts names this class."""
@@ -211,12 +227,22 @@ def _similarity(old: str, new: str) -> int:
     return len([*takewhile(lambda pair: pair[0] == pair[1], zip(*steps, strict=False))])
 
 
-def constants_in(classes: Collection[type]) -> dict[int, str]:
-    """Return the names of the plain objects that these classes or their modules hold and that only equal themselves."""
-    owners = {*filter(is_object, classes), *(sys.modules.get(each.__module__) for each in classes)} - {None}
-    return {
-        id(each): name
-        for owner in owners
-        for name, each in [*vars(owner).items()]
-        if type(each).__eq__ is object.__eq__ and family_of(type(each)) == OBJECT  # type: ignore[comparison-overlap]
-    }
+@functools.cache
+def _constants(machines: tuple[type, ...], declared: frozenset[type], with_items: bool) -> Constants:
+    """Find the plain objects that the user's classes or their modules hold, and that only equal themselves."""
+    classes = _reached(machines, declared).values()
+    owners = dict.fromkeys([*(sys.modules.get(each.__module__) for each in classes), *filter(is_object, classes)])
+    waiting = [pair for owner in filter(None, owners) for pair in [*vars(owner).items()] if pair[0][:2] != "__"]
+    found, seen = {}, set()
+    for name, value in waiting:
+        kind: Any = type(value)
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if kind.__eq__ is object.__eq__ and family_of(kind) == OBJECT:
+            found[id(value)] = name, value
+        elif with_items and issubclass(kind, _TABLES):
+            # `get_referents` runs none of the user's code.
+            inner = [each for each in gc.get_referents(value) if type(each) not in (str, int, float, bytes)]
+            waiting += zip(repeat(name if name.startswith("in ") else f"in {name}"), inner)
+    return found
