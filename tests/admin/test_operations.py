@@ -338,7 +338,7 @@ def test_all_answers_are_json_on_every_server():
 
 def test_every_refusal_has_its_own_error_code():
     found = [value for value in vars(errors).values() if inspect.isclass(value) and issubclass(value, errors.Refusal)]
-    only_of_typed_machines = {errors.NotAllowed, errors.Unavailable, errors.UpgradePending}
+    only_of_typed_machines = {errors.NotAllowed, errors.Unavailable, errors.UpgradePending, errors.ValidationError}
     like_their_base = {errors.Refusal, errors.SessionShared, errors.KeyReused, errors.TooManyKeys}
     assert {error for error in found if error not in KINDS} == like_their_base | only_of_typed_machines
     assert len(KINDS_BY_CODE) == len(KINDS)

@@ -17,6 +17,7 @@ from txraft.parts.database import engine, exporting
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.pages import PAGE_BYTES, MemoryFile, Pages, Receiver
 from txraft.typed.calls.methods import decode_outcome, encode_call
+from txraft.typed.snapshots.image import image_of
 from txraft.typed.state_machine import TypedStateMachine
 
 MANY_COLUMNS = ", ".join(f"column_with_a_long_name_{number}" for number in range(300))
@@ -68,12 +69,12 @@ class Replica:
         return [
             next(self.machine.chunks()),
             *self.store.freeze().pages.chunks(is_sparse),
-            *self.machine._version.running.image.write({}),
+            *image_of(self.machine.running_class).write({}),
         ]
 
     def snapshot_of_0_4(self):
         head, count, *_ = self.snapshot(is_sparse=False)
-        return [head, count, self.working_copy(), *self.machine._version.running.image.write({})]
+        return [head, count, self.working_copy(), *image_of(self.machine.running_class).write({})]
 
 
 def statement(rng, number):

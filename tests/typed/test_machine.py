@@ -91,7 +91,7 @@ class Auction(Machine):
 
     @query
     def live_names(self) -> list[str]:
-        return {bid.bidder: bid for bid in self.bids}.keys()  # type: ignore[return-value]
+        return (bid.bidder for bid in self.bids)  # type: ignore[return-value]
 
     @query
     def time(self) -> datetime.datetime:
@@ -168,7 +168,7 @@ def test_an_exception_says_where_it_was_raised() -> None:
 
 def test_a_result_that_cannot_be_encoded_is_an_error_of_the_method() -> None:
     with pytest.raises(
-        TypeError, match=r"^the result can't be encoded: .* type dict_keys .*; return a list, for"
+        TypeError, match=r"^the result can't be encoded: .* type generator .*; return a list, for"
     ) as raised:
         ask(founded(Auction), Auction.live_names)
     assert raised.value.__notes__ == []
