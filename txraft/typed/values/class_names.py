@@ -29,7 +29,7 @@ from typing import Any
 from txraft.typed.values.objects import is_object, is_sorted
 from txraft.typed.values.own_modules import OwnModules
 from txraft.typed.values.records import OBJECT, RECORD, family_of
-from txraft.util.fields import is_attrs, is_model
+from txraft.util.fields import is_attrs, is_model, is_record
 
 _TABLES = dict, list, tuple, set, frozenset, MappingProxyType
 
@@ -165,7 +165,8 @@ class Classes:
         kinds = [each for space in self._spaces for each in [*space.values()] if issubclass(type(each), type)]
         # Schemas list these classes, and must stay identical to those that release 0.5 has produced.
         kinds = [each for each in kinds if (self.has_attrs or not is_attrs(each)) and not is_model(each)]
-        return {kind for kind in kinds if family_of(kind) == RECORD and kind not in self._declared}
+        # Test `is_record` first, because Python 3.14 warns if a cache compares some classes of `typing`.
+        return {kind for kind in filter(is_record, kinds) if family_of(kind) == RECORD and kind not in self._declared}
 
     def named(self, family: str, name: str) -> list[type]:
         """Return all classes of a family that have this plain name, in the order of their numbers."""
