@@ -141,6 +141,7 @@ def test_an_object_that_a_part_shares_with_its_owner_is_refused():
         TypedStateMachine(Bank)
 
 
+@pytest.mark.gate
 def test_a_new_attribute_may_not_share_an_object_with_a_stored_one():
     def later(book):
         members = {"__annotations__": {"index": Bag}, "index": Bag(book=book), "version": 2}

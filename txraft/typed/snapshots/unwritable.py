@@ -62,4 +62,7 @@ def _advice_for(value: object) -> str:
         if issubclass(kind, base):
             wrapper = f", or inherit from collections.User{base.__name__.title()}" if base in (dict, list) else ""
             return f"use {base.__name__} itself instead of a subclass{wrapper}"
-    return "assign a number, a text, a list, a dict or an object of your own class"
+    return (
+        "assign a number, a text, a list, a dict or an object of your own class. Keep a helper, such as a logger, in a "
+        "variable of the module or the class"
+    )

@@ -38,6 +38,8 @@ _DISPLAYS = {
 }
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef
+_FUNCTIONS = ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda
+_LEAVES = ast.Name, ast.expr_context, ast.operator, ast.cmpop
 
 
 class PlainFields(NamedTuple):
@@ -184,14 +186,16 @@ class _Usage:
                 self._visit(node)
 
     def _nodes_in(self, root: ast.AST) -> Iterator[ast.AST]:
-        """Yield a node and its descendants, except for functions with their own parameter of the object's name."""
+        """Yield a node and its descendants, except for names, and functions with a parameter of the object's name."""
         waiting = [root]
         while waiting:
             node = waiting.pop()
-            parameters = ast.walk(node.args) if isinstance(node, _Definition | ast.Lambda) else ()
-            if not any(isinstance(each, ast.arg) and each.arg == self._owner for each in parameters):
+            if not isinstance(node, _LEAVES) and not (isinstance(node, _FUNCTIONS) and self._is_shadowed_in(node.args)):
                 yield node
                 waiting += ast.iter_child_nodes(node)
+
+    def _is_shadowed_in(self, parameters: ast.arguments) -> bool:
+        return any(isinstance(each, ast.arg) and each.arg == self._owner for each in ast.walk(parameters))
 
     def _visit(self, node: ast.AST) -> None:
         match node:
