@@ -141,6 +141,20 @@ def test_an_object_that_a_part_shares_with_its_owner_is_refused():
         TypedStateMachine(Bank)
 
 
+@dataclass
+class Report:
+    title: str = ""
+
+    def __post_init__(self):
+        self.printer = SENTINEL
+
+
+def test_records_in_different_parts_may_share_a_helper_that_post_init_assigns():
+    members = {"__annotations__": {"inner": machine_with(Report, Report())}}
+    replica = Log.of_level(CURRENT, type("Shop", (machine_with(Report, Report()),), members)).replica
+    assert replica.machine.value.printer is replica.machine.inner.value.printer is SENTINEL
+
+
 @pytest.mark.gate
 def test_a_new_attribute_may_not_share_an_object_with_a_stored_one():
     def later(book):
