@@ -1,5 +1,6 @@
 """No edit of a plain class or a model silently loses data, or fails only in a later command."""
 
+import importlib
 import re
 import shutil
 import sys
@@ -32,6 +33,7 @@ from txraft.typed.calls.narrowing import narrow
 from txraft.typed.lint.new_fields import require_equal_defaults
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.stored_values import classes_of
 
 pytestmark = pytest.mark.full
 
@@ -193,6 +195,25 @@ def test_a_stored_object_never_becomes_a_namesake_of_its_deleted_class(project):
     log = log_of(project, "from .items", "from . import stock\nfrom .items", more={"shop/stock.py": ITEMS})
     with pytest.raises(WrongVersion, match=r"shop\.items:Item"):
         started(project, log, ".items import", ".stock import")
+
+
+def test_a_stored_record_never_becomes_a_namesake_of_its_renamed_class(project):
+    def edits(name):
+        own = f"{record.format(name)}class Shop(Machine):\n    slip: Any = {name}()"
+        return "class Shop(Machine):", own, "class Item:", f"{record.format('Slip')}class Item:"
+
+    record = "from dataclasses import dataclass\n@dataclass\nclass {}:\n    cents: int = 5\n"
+    log = log_of(project, *edits("Slip"))
+    with pytest.raises(WrongVersion, match="has a Slip, and Shop has no such class"):
+        started(project, log, *edits("Memo"))
+
+
+def test_a_module_that_only_the_program_has_imported_is_not_recorded(project):
+    edits = "from typing", "from lib import rules\nfrom typing"
+    more = {"lib/__init__.py": "", "lib/rules.py": "class Rule: pass", "lib/web.py": "class Page: pass"}
+    shop = project.load("shop:Shop", files(*edits) | more)
+    importlib.import_module("lib.web")
+    assert [name for name in classes_of(shop) if name.startswith("lib")] == ["lib.rules:Rule"]
 
 
 def test_a_standby_stores_no_class_that_the_active_code_is_missing(project, log):

@@ -118,8 +118,11 @@ class Classes:
             return found[0]
         if number or not self.is_wide:
             return None
+        recorded = self._recorded or {}
+        if ":" not in name and any(kind is None and title_in(old) == name for old, kind in recorded.items()):
+            return None  # The class has been renamed or removed, and a namesake must not take its place.
         # A class that had a plain name may have left the annotations, or the machine's module.
-        known = self._recorded if self._recorded and name in self._recorded else successors([name], self.reached)
+        known = recorded if name in recorded else successors([name], self.reached)
         return kind if (kind := known[name]) and family_of(kind) == family else None
 
     def full_name_of(self, kind: type) -> str:

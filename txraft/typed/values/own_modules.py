@@ -110,7 +110,9 @@ def _imports_of(space: Namespace) -> list[str]:
         return _stated_imports(spec.name, spec.submodule_search_locations is not None, source)
     values = [*space.values()]
     defined = [str(each.__module__) for each in values if issubclass(type(each), type | types.FunctionType)]
-    return [*defined, *(each.__name__ for each in values if type(each) is types.ModuleType)]
+    modules = [each.__name__ for each in values if type(each) is types.ModuleType]
+    # A package, such as one with an empty `__init__.py`, holds each submodule that anyone has imported so far.
+    return [*defined, *(each for each in modules if each.rpartition(".")[0] != space.get("__name__"))]
 
 
 @functools.cache
