@@ -228,7 +228,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("kind", CASES, ids=lambda kind: str(kind)[-50:])
+@pytest.mark.parametrize("kind", CASES, ids=range(len(CASES)))
 def test_a_body_means_what_it_means_to_fastapi(kind):
     from fastapi.testclient import TestClient
 
