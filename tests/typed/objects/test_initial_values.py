@@ -115,6 +115,21 @@ def test_values_share_objects_only_with_a_value_that_needs_a_snapshot():
         assert each.grid[0] is not each.grid[1] and each.current is not each.default
 
 
+class Indexed(Base):
+    pets: list[Pet]
+    by_name: dict[str, Pet]
+
+    def __init__(self):
+        self.pets = [Pet("rex")]
+        self.by_name = {each.name: each for each in self.pets}
+
+
+def test_records_that_init_has_shared_stay_shared():
+    for each in InMemory(Indexed).machine, Log.of_level(CURRENT, Indexed).replica.machine:
+        assert each.by_name["rex"] is each.pets[0]
+    assert whole_attributes(Indexed) == ["pets", "by_name"]
+
+
 class Drawn(Base):
     account: Account | None
     accounts: Any

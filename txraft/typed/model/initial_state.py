@@ -79,7 +79,7 @@ class InitialState:
 
         image = Image(self._machine, self._types, [*self._types.values()])
         for is_current in True, False:
-            names, snapshot = stored_whole(image, values, is_current=is_current)
+            names, snapshot = stored_whole(image, values, is_current=is_current, keeps_sharing=False)
             if names:
                 self._whole[is_current] = functools.partial(read_whole, image, snapshot)
         return names

@@ -17,10 +17,10 @@ from twisted.logger import Logger
 
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.snapshots.image import Image
-from txraft.typed.snapshots.storable import ATOMS, Storable, stored_in
+from txraft.typed.snapshots.storable import ATOMS, Storable
 from txraft.typed.snapshots.unwritable import NotStorable
 from txraft.typed.values.objects import is_sorted
-from txraft.typed.values.records import OBJECT, RECORD, ROW, family_of
+from txraft.typed.values.records import OBJECT, RECORD, family_of
 from txraft.typed.versions.stored_values import image_under
 from txraft.util.real_time import real_class
 
@@ -169,6 +169,4 @@ def _suspicion(values: list[Any], storable: Storable) -> str:
             values += () if kind in ATOMS else storable.inside(kind, [value], max(limit - len(values), 0))
         except NotStorable as error:
             return str(error)
-        if (family := family_of(kind)) in (RECORD, ROW):
-            values += value if family == ROW else stored_in(kind, [value])
     return ""
