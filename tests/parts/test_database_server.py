@@ -8,6 +8,7 @@ import threading
 import time
 from types import SimpleNamespace
 
+import psutil
 import pytest
 from twisted.application.service import Service
 from twisted.internet import reactor
@@ -131,7 +132,8 @@ class SlowChildren(TestCase):
 
     @inlineCallbacks
     def test_a_query_that_needs_too_much_memory_fails_alone(self):
-        blobs = COUNTING.format(400) + "SELECT {} FROM n"
+        # The child can also use what earlier tests have freed in this process.
+        blobs = COUNTING.format(400 + psutil.Process().memory_info().vms // 10**6) + "SELECT {} FROM n"
         sort = f"SELECT max(length(b)) FROM ({blobs.format('zeroblob(1e6) || i AS b')} ORDER BY b LIMIT -1 OFFSET 1)"
         for sql in (blobs.format("zeroblob(1e6)"), sort, blobs.format("zeroblob(1e6) || i AS b") + " GROUP BY b"):
             error = yield self.assertFailure(self.finish(sql, 100 << 20), ChildFailed)

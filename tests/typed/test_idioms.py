@@ -30,11 +30,11 @@ SELECTION = {
         *("advice: TC003: attribute", "advice: TC003: method beside a part", "TYPE_CHECKING, field"),
         *("advice: attrs machine", "advice: frozen dataclass machine", "advice: PLR6301: static query"),
         "advice: frozen base class",
-        *("advice: query as a property", "deque, field", "Self in a record, result", "range as Sequence, argument"),
+        *("advice: query as a property", "ChainMap, field", "Self in a record, result", "range as Sequence, argument"),
     ],
     "records": [
         *("__init_subclass__, attribute", "registered subclass, field", "dataclass exception, result"),
-        *("generic base, attribute", "generic base, computed, result", "computed and Final, result"),
+        *("generic base, attribute", "generic base, computed, result", "computed and Final, result", "deque, field"),
     ],
 }
 

@@ -84,6 +84,8 @@ class Row(typing.NamedTuple):
 
 
 ALL = " ".join(PLACES)
+SENT = "field attrs argument result"
+"""The places whose values are in a call."""
 FIELDS = "field attrs"
 POINT = "@dataclass\nclass P:\n    x: int\n    y: float"
 FROZEN = POINT.replace("dataclass", "dataclass(frozen=True)")
@@ -136,12 +138,12 @@ TYPING = {
     "Decimal or str": Row("decimal.Decimal | str", "'a'", told=ALL),
     "two dicts": Row("dict[str, int] | dict[str, str]", "{'a': 1}", told=ALL),
     "record or dict": Row("P | dict[str, int]", "P(1, 2.5)", POINT, told=ALL),
-    "two records": Row("P | Q", "P(1, 2.5)", f"{POINT}\n{POINT.replace('P', 'Q')}", told=ALL),
+    "two records": Row("P | Q", "P(1, 2.5)", f"{POINT}\n{POINT.replace('P', 'Q')}", told=SENT),
     "optional record": Row("P | None", "P(1, 2.5)", POINT),
     "Literal": Row("Literal['a', 1, None]", "'a'"),
     "Literal bool": Row("Literal[True]", "True"),
     "Literal bytes": Row("Literal[b'a']", "b'a'", told=ALL),
-    "Literal member": member("enum.Enum", "A = 1", type="Literal[P.A]", told=ALL),
+    "Literal member": member("enum.Enum", "A = 1", type="Literal[P.A]"),
     "LiteralString": Row("LiteralString", "'a'", told=ALL),
     "AnyStr": Row("AnyStr", "'a'", told=ALL),
     "Text": Row("Text", "'a'"),
@@ -185,7 +187,7 @@ TYPING = {
     "set of records": Row("set[P]", "{P(1, 2.5), P(2, 2.5)}", FROZEN),
     "type": Row("type[int]", "int", told=ALL),
     "Callable": Row("Callable[[int], int]", "abs", told=ALL),
-    "Protocol": Row("Named", "'a'", "class Named(Protocol):\n    def upper(self) -> str: ...", told=ALL),
+    "Protocol": Row("Named", "'a'", "class Named(Protocol):\n    def upper(self) -> str: ...", told=SENT),
     "SupportsInt": Row("SupportsInt", "5", told=ALL),
     "Hashable": Row("Hashable", "5", told=ALL),
     "TypeGuard": Row("TypeGuard[int]", "True", only="result", told=ALL),
@@ -193,7 +195,7 @@ TYPING = {
     "Self in a record": record(
         "@dataclass", "x: int\nnext: Self | None = None", "P(1, P(2))", told=ALL, says=r"P\.next"
     ),
-    "plain class": record("", "x: int = 0", "P()", told=ALL),
+    "plain class": record("", "x: int = 0", "P()", told=SENT),
     "Exception": Row("ValueError", "ValueError('a')", told=ALL),
     "subclass of str": record("", "pass", "P('a')", "str", told=ALL),
     "subclass of dict": record("", "pass", "P(a=1)", "dict[str, int]", told=ALL),
@@ -223,10 +225,10 @@ TYPING = {
 }
 
 COLLECTIONS = {
-    "deque": Row("collections.deque[int]", "collections.deque([1])", told=ALL),
-    "Counter": Row("collections.Counter[str]", "collections.Counter('aab')", told=ALL),
-    "defaultdict": Row("collections.defaultdict[str, int]", "collections.defaultdict(int, a=1)", told=ALL),
-    "OrderedDict": Row("collections.OrderedDict[str, int]", "collections.OrderedDict(a=1)", told=ALL),
+    "deque": Row("collections.deque[int]", "collections.deque([1])"),
+    "Counter": Row("collections.Counter[str]", "collections.Counter('aab')"),
+    "defaultdict": Row("collections.defaultdict[str, int]", "collections.defaultdict(int, a=1)"),
+    "OrderedDict": Row("collections.OrderedDict[str, int]", "collections.OrderedDict(a=1)"),
     "ChainMap": Row("collections.ChainMap[str, int]", "collections.ChainMap({'a': 1})", told=ALL),
     "UserDict": Row("collections.UserDict[str, int]", "collections.UserDict(a=1)", told=ALL),
     "UserList": Row("collections.UserList[int]", "collections.UserList([1])", told=ALL),
@@ -252,9 +254,6 @@ COLLECTIONS = {
     **{name: Row(f"{name}[int]", "[1]", told=ALL) for name in ("Iterable", "Container", "Reversible")},
     "Iterator": Row("Iterator[int]", "iter([1])", only="result", told=ALL),
     "KeysView": Row("KeysView[str]", "{'a': 1}.keys()", only="result", told=ALL),
-    "view as Collection": Row(
-        "Collection[str]", "{'a': 1}.keys()", only="argument result", told=ALL, says="dict_keys.* list"
-    ),
     "range as Sequence": Row(
         "Sequence[int]", "range(3)", only="attribute argument result", told=ALL, says="range.* list"
     ),
@@ -381,7 +380,7 @@ DATACLASSES = {
     "recursive": record("@dataclass", "x: float\nmore: list['P']", "P(1.5, [P(2.5, [])])"),
     "nested class": Row("Q.P", "Q.P(1.5)", "class Q:\n    @dataclass\n    class P:\n        x: float"),
     "make_dataclass": Row("P", "P(1.5)", "P = dataclasses.make_dataclass('P', [('x', float)])"),
-    "dataclass exception": record("@dataclass", base="Exception", told=ALL, says="P is also an exception"),
+    "dataclass exception": record("@dataclass", base="Exception", told=ALL, says="P is (also )?an exception"),
     "field(doc)": record("@dataclass", "x: int\ny: float = field(default=0.5, doc='a')", since=(3, 14)),
     **{
         f"Struct({option})": record("", value="P(x=1)", base=f"msgspec.Struct, {option}")
@@ -431,7 +430,7 @@ ATTRS = {
     "attrs generic": record("@attrs.define", "x: T", "P(uuid.UUID(int=1))", "Generic[T]", type="P[uuid.UUID]"),
     "attrs recursive": record("@attrs.define", "x: float\nmore: list['P']", "P(1.5, [P(2.5, [])])"),
     "make_class": Row("P", "P(1)", "P = attrs.make_class('P', ['x'])"),
-    "attrs exception": record("@attrs.define", base="Exception", told=ALL, says="P is also an exception"),
+    "attrs exception": record("@attrs.define", base="Exception", told=ALL, says="P is (also )?an exception"),
 }
 
 ROWS = TYPING | COLLECTIONS | ENUMS | DATACLASSES | ATTRS

@@ -52,6 +52,8 @@ def _advice_for(value: object) -> str:
     kind = type(value)
     if inspect.isroutine(value) or isinstance(value, functools.partial | type):
         return "store a name, and look it up in a constant dict"
+    if isinstance(value, BaseException):
+        return f"{kind.__name__} is an exception, so store its text, or its values in a dataclass"
     if kind is object:
         return "a copy would be a different object, so use None or a member of an enum"
     if package_of(kind) == "sortedcontainers" and getattr(value, "key", None) is not None:
