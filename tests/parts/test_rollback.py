@@ -61,19 +61,20 @@ def test_a_rollback_leaves_the_state_as_it_was(kind: Any, use: Callable[..., Non
     machine.now, parts = datetime(2030, 1, 1, tzinfo=UTC), parts_in(machine).values()
     if kind is Schedule:
         machine.jobs.set_limits(4)
-    undo = Undo([*map(vars, parts)], ENTRY_ATTRIBUTES)
+    undo = Undo(parts, ENTRY_ATTRIBUTES)
     for part in parts:
         vars(part).update(_txraft_undo=undo, _txraft_revision=revision)
 
     def transaction(depth: int) -> None:
-        before, savepoint = text_of(machine), undo.begin()
+        before = text_of(machine)
+        undo.begin()
         for _ in range(rng.randint(1, 5)):
             with contextlib.suppress(ValueError):
                 transaction(depth + 1) if depth < 2 and rng.random() < 0.1 else use(machine, rng)
         if rng.random() < 0.5:
             undo.commit()
         else:
-            undo.rollback(savepoint)
+            undo.rollback()
             assert text_of(machine) == before
         machine.check()
 
