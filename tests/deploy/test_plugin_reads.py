@@ -107,7 +107,7 @@ def test_a_stale_read_on_a_standby_gets_the_active_codes_answer():
     world.deploy("s1", plain_capped)
     world.sell(5000)
     assert world.totals() == [1000, 5000, 5000]
-    assert answer(world, Host(world.node("s1"), world.cluster.clock).read(b"", stale=True)) == 5000
+    assert answer(world, Host(world.node("s1")).read(b"", stale=True)) == 5000
 
 
 def test_a_server_without_a_majority_answers_stale_reads_until_max_age():
@@ -189,6 +189,30 @@ def test_a_standby_that_is_rolled_back_does_not_answer_from_the_state_before_its
     reading = world.node("s1").read(b"", stale=True)
     world.start("s2")
     assert answer(world, reading) == 8
+
+
+@pytest.mark.parametrize("ending", ["kill", "stop"])
+def test_a_standby_that_has_forwarded_an_answer_beyond_its_log_does_not_go_back_after_a_rollback(ending):
+    # Small messages make the standby catch up in several steps.
+    world = World(kind=PLUGIN, max_append_bytes=64, max_inflight_bytes=64)
+    world.sell(7)
+    world.catch_up()
+    world.deploy("s1", plain_capped)
+    world.catch_up()
+    transport = world.cluster.servers["s1"].transport
+    receive = transport._receive
+    transport._receive = lambda sender, got: receive(sender, [it for it in got if not len(getattr(it, "entries", ()))])
+    for _ in range(50):
+        world.sell(1, "s2")
+    assert answer(world, world.node("s1").read(b"", stale=True)) == 57
+    getattr(world, ending)("s1")
+    world.start("s1", PLUGIN.code)
+    totals = []
+    for _ in range(300):
+        world.node("s1").read(b"", stale=True).addBoth(totals.append)
+        world.run(0.001)
+    world.wait(lambda: len(totals) == 300)
+    assert {*totals} == {57}
 
 
 @pytest.mark.parametrize(

@@ -105,6 +105,28 @@ def test_the_pause_of_a_process_counts_in_full(role):
     assert 20 not in answers_of(cluster, paused, 0.1, 1)
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("role", [0, 1])
+def test_messages_that_have_waited_for_a_paused_process_do_not_renew_its_age(role):
+    cluster = started()
+    paused = roles(cluster)[role]
+    transport, buffered = cluster.servers[paused].transport, []
+    receive, transport._receive = transport._receive, lambda *arguments: buffered.append(arguments)
+    cluster.run(0.1)
+    transport._receive = receive
+    cluster.pause(paused)
+    cluster.network.partition([paused], [each for each in cluster.ids if each != paused])
+    cluster.run(3)
+    leader = next(it for it in cluster.running() if it.status().role == "leader" and it is not cluster.node(paused))
+    done(cluster, leader.propose(encode_call(Bank.deposit, ("ann", 1), {})))
+    cluster.resume(paused)
+    cluster.run(0.001)
+    assert [receive(*each) for each in buffered]
+    assert 20 not in answers_of(cluster, paused, 0.5, 1)
+    cluster.network.heal()
+    assert [each for each in answers_of(cluster, paused, 1, 1) if isinstance(each, int)] == [21]
+
+
 def test_a_server_that_returns_is_young_only_when_it_has_applied_what_it_missed():
     cluster = started(max_append_bytes=128, max_inflight_bytes=128)
     leader_id, away, other = roles(cluster)
