@@ -22,9 +22,9 @@ from twisted.internet.testing import MemoryReactor
 from zope.interface import implementer
 
 from txraft.errors import CannotStart
-from txraft.net.listening import unchanged
 from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node.settings import NodeSettings
+from txraft.server.listeners import Listeners
 from txraft.server.service import FrontEnd
 
 
@@ -70,7 +70,7 @@ class Node:
 def front_end(node: Any) -> tuple[Readers, Port, FrontEnd]:
     """Return a started front end with one port."""
     reactor = Readers()
-    port, part = Port(reactor), FrontEnd("", reactor, node, unchanged)
+    port, part = Port(reactor), FrontEnd("", reactor, node, Listeners(reactor))
     port.setServiceParent(part)
     part.privilegedStartService()
     part.startService()
@@ -120,7 +120,7 @@ class _Listening(Service):
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems queue at most 128 connections by default")
 def test_more_than_50_clients_can_connect_while_the_server_is_busy():
     reactor = MemoryReactor()
-    part, service = FrontEnd("kv_port", reactor, None, unchanged), _Listening(reactor)
+    part, service = FrontEnd("kv_port", reactor, None, Listeners(reactor)), _Listening(reactor)
     service.setServiceParent(part)
     part.privilegedStartService()
     with service.port.socket as listening, contextlib.ExitStack() as stack:
@@ -133,7 +133,7 @@ def test_tls_gets_the_plugins_own_factory_if_another_service_contains_its_host()
     reactor, secured = Readers(), []
     port, factory = Port(reactor), Factory()
     port.factory = LimitedFactory(factory, Peers.CLIENTS)
-    part = FrontEnd("", reactor, None, lambda each: secured.append(each) or each)
+    part = FrontEnd("", reactor, None, Listeners(reactor, lambda each: secured.append(each) or each))
     port.setServiceParent(part)
     part.privilegedStartService()
     assert secured == [factory]
@@ -142,7 +142,7 @@ def test_tls_gets_the_plugins_own_factory_if_another_service_contains_its_host()
 
 def test_an_endpoint_that_cannot_listen_ends_the_start():
     endpoint = SimpleNamespace(listen=lambda factory: fail(CannotListenError("", 80, OSError("in use"))))
-    part = FrontEnd("till_port", Readers(), None, unchanged)
+    part = FrontEnd("till_port", reactor := Readers(), None, Listeners(reactor))
     StreamServerEndpointService(endpoint, Factory()).setServiceParent(part)
     with pytest.raises(CannotStart, match=r"till_port: .*in use"):
         part.privilegedStartService()

@@ -5,7 +5,7 @@ import pathlib
 from tests.support.processes import ROOT, free_ports
 from tests.support.readme import blocks
 
-BLOCKING, WITHOUT_FILE, TASK, FLASK, AT_EXIT, ASYNCIO, FASTAPI, TAC, REACT = blocks("python", "embed.md")
+BLOCKING, WITHOUT_FILE, TASK, FLASK, AT_EXIT, ASYNCIO, FASTAPI, TAC, TELLER, REACT = blocks("python", "embed.md")
 
 
 def configure(directory: pathlib.Path, count: int = 1) -> list[pathlib.Path]:

@@ -19,7 +19,7 @@ from txraft.util.clock import RepeatedCall
 
 def set_tls(factory: Any, mode: str) -> None:
     """
-    Choose how a server with `tls_dir` encrypts a plugin's port. Call this in `service` or `front_end`.
+    Choose how a server with `tls_dir` encrypts a plugin's port. Call this before the port opens.
 
     :param factory: the port's factory, such as a `Site`, or the result of `Host.listen`. The choice holds for each port
         with this factory.

@@ -75,7 +75,7 @@ class LimitedFactory(WrappingFactory):
 
     def __init__(self, factory: IProtocolFactory, peers: Peers) -> None:
         super().__init__(factory)
-        self._peers = peers
+        self.peers = peers
         self._has_warned = False
 
     def logPrefix(self) -> str:
@@ -83,7 +83,7 @@ class LimitedFactory(WrappingFactory):
         return str(getattr(self.wrappedFactory, "logPrefix", lambda: type(self.wrappedFactory).__name__)())
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
-        if _leaves_enough(self._peers):
+        if _leaves_enough(self.peers):
             return self.wrappedFactory.buildProtocol(addr)
         if not self._has_warned:
             self._has_warned = True
@@ -91,8 +91,8 @@ class LimitedFactory(WrappingFactory):
             _log.warn(
                 "refusing new {peers} while only {kept} of {limit} file descriptors are free. {advice}",
                 advice=limit_advice(),
-                peers=self._peers.name.lower(),
-                kept=_kept(self._peers, limit),
+                peers=self.peers.name.lower(),
+                kept=_kept(self.peers, limit),
                 limit=limit,
             )
         return None

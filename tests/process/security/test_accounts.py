@@ -3,13 +3,16 @@
 import contextlib
 import json
 import signal
+import socket
 import sys
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
 from tests.support.accounts import AS_NOBODY, NOBODY, exchange, needs_second_account, socket_of
 from tests.support.processes import RAFTCTL, ROOT, TWISTD, free_base_port, free_ports, run, started, wait_until
+from txraft.net.client_tls import make_context
 from txraft.sessions.passwords import PasswordHash
 
 pytestmark = [pytest.mark.process, pytest.mark.full, needs_second_account]
@@ -204,7 +207,7 @@ class Plugin:
         return KeyValueMachine()
 
     def service(self, node, machine, options):
-        service, host = MultiService(), Host(node, reactor)
+        service, host = MultiService(), Host(node)
         private, public = Factory.forProtocol(Greeter), Factory.forProtocol(Greeter)
         set_tls(public, "off")
         host.listen(Lines, port=int(options["own_lines"]))
@@ -259,3 +262,110 @@ def test_raftctl_dev_is_private_unless_the_developer_sets_the_key(tmp_path, stac
     wait_until(lambda: is_ready(port + 200), "the server is ready")
     assert redis(0, port, "set a b") == ["+OK"]
     assert redis(NOBODY, port, "set a b")[0].split()[0] == reply
+
+
+LATE_PLUGIN = """
+import os
+from twisted.application.internet import TimerService
+from twisted.internet import reactor
+from twisted.internet.endpoints import serverFromString
+from twisted.internet.protocol import DatagramProtocol, Factory, Protocol
+from txraft.frontend import set_tls
+from txraft.interfaces import IStateMachinePlugin
+from txraft.kv.store.machine import KeyValueMachine
+from zope.interface import implementer
+
+class Greeter(Protocol):
+    def connectionMade(self):
+        self.transport.write(b"secret")
+        # Twisted would drop a buffered write at a half-close.
+        self.transport.doWrite()
+
+@implementer(IStateMachinePlugin)
+class Plugin:
+    name, description = "own", "Opens its ports at odd times."
+
+    def build(self, options):
+        return KeyValueMachine()
+
+    def service(self, node, machine, options):
+        early, late, public = (int(options[f"own_{each}"]) for each in ("early", "late", "public"))
+        greeter, exempt = Factory.forProtocol(Greeter), Factory.forProtocol(Greeter)
+        set_tls(exempt, "off")
+        reactor.listenTCP(early, greeter, interface=options.get("own_interface", "127.0.0.1"))
+
+        def open_as_leader():
+            if node.status().role == "leader" and not os.path.exists("opened"):
+                reactor.listenTCP(late, greeter, interface="127.0.0.1")
+                reactor.listenTCP(public, exempt, interface="127.0.0.1")
+                reactor.listenUNIX("default.sock", greeter)
+                reactor.listenUNIX("chosen.sock", greeter, mode=0o777)
+                reactor.listenUNIX(f"\\0own{late}", greeter, mode=0o600)
+                reactor.listenUNIXDatagram("datagrams.sock", DatagramProtocol())
+                reactor.listenUDP(late, DatagramProtocol(), interface="127.0.0.1")
+                # This is how a DNS resolver sends its queries.
+                reactor.listenUDP(0, DatagramProtocol())
+                serverFromString(reactor, "tcp:0").listen(greeter).addErrback(lambda failure: None)
+                open("opened", "w").close()
+
+        return TimerService(0.02, open_as_leader)
+
+plugin = Plugin()
+"""
+LATE_SETTINGS = "state_machine=own:plugin own_early={} own_late={} own_public={}"
+GREETINGS = """
+import socket, sys
+for name in sys.argv[1:]:
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(name.replace("@", chr(0)))
+        client.shutdown(socket.SHUT_WR)
+        print(client.recv(99).decode() or "nothing")
+"""
+
+
+def late_server(directory, stack, settings=""):
+    (directory / "own.py").write_text(LATE_PLUGIN)
+    server = Server(directory, stack, f"{LATE_SETTINGS} {settings}")
+    wait_until((directory / "opened").exists, "the ports are open")
+    return server
+
+
+def greetings(server, before=()):
+    names = "default.sock", f"@own{server.ports[1]}", "chosen.sock"
+    return run([*before, sys.executable, "-c", GREETINGS, *names], server.directory).stdout.split()
+
+
+def test_a_port_gets_the_same_rules_whenever_it_opens(tmp_path, stack):
+    server = late_server(tmp_path, stack)
+    assert [exchange(NOBODY, port, b"") for port in server.ports] == ["", "", "secret"]
+    assert [exchange(0, port, b"") for port in server.ports] == ["secret"] * 3
+    assert greetings(server, AS_NOBODY) == ["nothing", "nothing", "secret"]
+    assert greetings(server) == ["secret"] * 3
+    assert (tmp_path / "datagrams.sock").stat().st_mode & 0o777 == 0o600
+    assert "the account nobody may not use the socket 'default.sock'" in server.log
+    assert server.log.count("UDP port") == server.log.count(f"UDP port {server.ports[1]} has neither") == 1
+    assert "refused to open a port: state_machine: other hosts can connect to 0.0.0.0:" in server.log
+    listening = [each for each in psutil.Process(server.process.pid).net_connections("tcp") if each.status == "LISTEN"]
+    assert {each.laddr.ip for each in listening} == {"127.0.0.1"}
+
+
+def test_a_port_is_encrypted_whenever_it_opens(tmp_path, stack):
+    *ports, rpc_port = free_ports(4)
+    assert run([*RAFTCTL, "certs", f"127.0.0.1:{rpc_port}"], tmp_path).returncode == 0
+    (certificates,) = (each.parent for each in tmp_path.glob("certs/*/server.pem"))
+    (tmp_path / "own.py").write_text(LATE_PLUGIN)
+    settings = f"tls_dir={certificates} http_server_port=off servers=127.0.0.1:{rpc_port} rpc_port={rpc_port}"
+    (tmp_path / "raft.conf").write_text("\n".join(f"{LATE_SETTINGS.format(*ports)} {settings}".split()))
+    stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore"], tmp_path))
+    wait_until((tmp_path / "opened").exists, "the ports are open")
+    assert [exchange(0, port, b"") for port in ports] == ["", "", "secret"]
+    assert greetings(SimpleNamespace(ports=ports, directory=tmp_path)) == ["nothing", "nothing", "secret"]
+    context = make_context(str(certificates))
+    for port in ports[:2]:
+        with context.wrap_socket(socket.create_connection(("127.0.0.1", port), 30), server_hostname="127.0.0.1") as tls:
+            assert tls.recv(99) == b"secret"
+
+
+def test_a_port_that_the_service_opens_early_to_other_hosts_prevents_the_start(tmp_path, stack):
+    with pytest.raises(AssertionError, match=r"cannot start: .*own_interface: other hosts can connect to 0\.0\.0\.0:"):
+        late_server(tmp_path, stack, "own_interface=0.0.0.0")

@@ -11,6 +11,7 @@ import os
 import pathlib
 import re
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -25,7 +26,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs, formatEvent
 
 import txraft
-from tests.support.embedded import ASYNCIO, BLOCKING, FASTAPI, REACT, TAC, WITHOUT_FILE, configure, prepare
+from tests.support.embedded import ASYNCIO, BLOCKING, FASTAPI, REACT, TAC, TELLER, WITHOUT_FILE, configure, prepare
 from tests.support.processes import ROOT, free_ports, run, started, wait_until
 from tests.support.readme import Shell, command, transcript
 from txraft import Machine, query
@@ -642,12 +643,17 @@ def test_warnings_go_to_the_logging_of_python_unless_that_of_twisted_is_set_up(t
 def test_twistd_runs_the_service_and_reports_that_it_can_not_start(shell: Shell, tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
-    (path.parent / "bank.tac").write_text(TAC)
+    [port] = free_ports(1)
+    (path.parent / "bank.tac").write_text(TAC + TELLER.replace("8900", str(port)))
     # `exec` of the test's shell takes no variables.
     line = command("PYTHONPATH=. twistd").removeprefix("PYTHONPATH=. ")
     output = path.parent / "output"
     with started(shell(line), path.parent, path.parent) as twistd:
         wait_until(lambda: "leader in term" in output.read_text(), "a leader")
+        with socket.create_connection(("127.0.0.1", port), 30) as teller:
+            teller.sendall(b"ann\r\n")
+            assert teller.recv(99) == b"0\r\n"
+        (path.parent / "bank.tac").write_text(TAC)
         second = run(shell(f"{line} --pidfile=second"), path.parent, str(path.parent))
         assert second.returncode == 1
         assert re.search(r"CannotStart: .*raft.conf:2: .*Address already in use", second.stdout + second.stderr)
