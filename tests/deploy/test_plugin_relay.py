@@ -4,9 +4,9 @@ import itertools
 import json
 
 import attrs
+import msgspec
 import pytest
 from twisted.internet.defer import Deferred
-from twisted.logger import capturedLogs, formatEvent
 from zope.interface import implementer
 
 from tests.support.machine_kinds import PLUGIN
@@ -16,7 +16,9 @@ from tests.support.tills import first, plain_capped
 from txraft.core.change import Change
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.switch import plugin_relay
+from txraft.deploy.switch.result_codec import decode_result
 from txraft.errors import (
+    AnswerNotKept,
     CommandTooLarge,
     FatalError,
     KeyReused,
@@ -171,7 +173,7 @@ def test_each_kind_of_call_gets_the_old_result():
     assert [submitted(host.submit_read, b""), submitted(host.submit_stale_read, b"", 60_000)] == [6, 6]
     each = Deferred()
     host.read_each([b"", b"new"], lambda _, answers: each.callback(answers), None)
-    assert get(each) == [6, "new"]
+    assert repr(get(each)) == "[6, KeyError(b'new')]"
     assert (host.query(b""), host.may_read_machine, host.why_not_serving()) == (6000, False, None)
     assert type(get(host.propose_in_session("1-00000000", 1, b"g", 1))) is SessionExpired
     assert type(get(host.propose(bytes(2 << 20)))) is CommandTooLarge
@@ -219,18 +221,61 @@ def test_a_call_fires_when_the_standby_has_applied_it_with_the_result_of_its_tim
     assert world.outcome(done) == ({"all": 1}, 1000)
 
 
-def test_the_standby_gives_its_own_result_if_it_must_and_warns_once():
+@pytest.fixture(params=["0.16", "0.15"])
+def leaders_view(request, monkeypatch):
+    """The release that the leader takes the standby for."""
+    if request.param == "0.15":
+        monkeypatch.setattr(plugin_relay._Responder, "is_peer_current", False)
+        reply = plugin_relay._Responder.reply
+
+        def reply_without_gaps(responder, sent):
+            for data in sent.results or ():
+                assert not isinstance(data, tuple) and not isinstance(decode_result(data), Exception)
+            reply(responder, sent)
+
+        monkeypatch.setattr(plugin_relay._Responder, "reply", reply_without_gaps)
+    return request.param
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (lambda node: node.propose(b"lazy"), OutcomeUnknown),
+        (lambda node: node.propose(b"lazy", timeout=5), OutcomeUnknown),
+        (lambda node: node.propose_many([b"lazy", b"other"]), OutcomeUnknown),
+        (lambda node: node.propose(b"lazy", key="one"), AnswerNotKept),
+        (lambda node: node.propose(b"lazy", key="one", timeout=5), AnswerNotKept),
+    ],
+)
+def test_a_command_whose_result_cannot_be_sent_runs_once_and_says_so(call, error, leaders_view):
+    world = Rollout()
+    found = world.outcome(call(world.standby()))
+    assert (type(found), "has run" in str(found), "list_iterator" in str(found)) == (error, True, True)
+    assert world.leader.machine._machine.lines["lazy"] == 1
+
+
+def test_a_read_gets_the_old_codes_error_or_a_refusal(leaders_view):
     world = Rollout()
     node, get = world.standby(), world.outcome
-    with capturedLogs() as events:
-        world.leader.propose(b"other")
-        (before, lazy, after), _ = map(get, [node.propose_many([b"a", b"lazy", b"b"]), node.propose(b"c")])
-        assert (before, *lazy, after, *get(node.read(b"lazy"))) == (2, 3000, 4, 5000)
-        assert repr(get(node.read_many([b"", b"unknown"]))) == "[5, KeyError(b'unknown')]"
-        assert get(node.read(b"unknown").addErrback(lambda failure: failure.type)) is KeyError
-        assert get(node.read_many([b"", b"new"])) == [5000, "new"]
-    lazy, raised = (text for text in map(formatEvent, events) if "a locally computed result" in text)
-    assert ("list_iterator" in lazy, "raised KeyError" in raised) == (True, True)
+    assert get(node.read(b"new").addErrback(lambda failure: failure.type)) is KeyError
+    refusals = [get(node.read(b"lazy")), get(node.read_many([b"", b"lazy"], timeout=5))]
+    assert [type(each) for each in refusals] == [Quarantined] * 2
+    mixed = get(node.read_many([b"", b"new"]))
+    if leaders_view == "0.15":
+        assert type(mixed) is Quarantined
+        return
+    assert (repr(mixed), refusals[0].leader_id) == ("[0, KeyError(b'new')]", world.c)
+    each = Deferred()
+    node.read_each([b"lazy", b""], lambda _, answers: each.callback(answers), None)
+    assert [*map(type, get(each))] == [Quarantined, int]
+
+
+def test_a_result_that_the_standby_cannot_decode_is_not_replaced(monkeypatch):
+    world = Rollout()
+    node = world.standby()
+    monkeypatch.setattr(plugin_relay, "encode_result", lambda *_: msgspec.msgpack.encode(["object", "gone:R", [], {}]))
+    calls = [node.propose(b"a"), node.propose(b"b", key="one"), node.read(b"")]
+    assert [type(world.outcome(each)) for each in calls] == [OutcomeUnknown, AnswerNotKept, Quarantined]
 
 
 def test_a_state_that_is_known_to_be_wrong_gives_no_result():

@@ -47,7 +47,7 @@ RULES = {
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ core errors formats.sentences interfaces machine_extras reason_codes seams sessions util",
     "deploy": "core errors formats.sentences interfaces machine_extras node reason_codes seams sessions user_code util",
-    "deploy.switch.result_codec": "user_code.fingerprint user_code.ownership util.fields util.records",
+    "deploy.switch.result_codec": "sessions.results user_code.fingerprint user_code.ownership util.fields util.records",
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints util.system",
     "monitoring": "__version__ core deploy formats.sentences machine_extras reason_codes seams node util",

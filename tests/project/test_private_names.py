@@ -92,8 +92,11 @@ UNDOCUMENTED = {
 }
 """Each key is a module or one of `samples()`, and the path from there."""
 
-NO_USES = {"_rowid_", "_pytest", "_pydevd_bundle", "_IF_"}
-"""Texts that the scan would take for uses: a column of SQLite, tools that txraft recognizes, and a part of opcodes."""
+NO_USES = {"_rowid_", "_pytest", "_pydevd_bundle", "_IF_", "_metadata", "_keep_empty"}
+"""
+Texts that the scan would take for uses: a column of SQLite, tools that txraft recognizes, a part of opcodes, and slots
+that a result may have or not.
+"""
 
 OWN = {
     *("_about_servers", "_carry_out", "_ends_idle_workers", "_for_goodbye", "_jobs", "_locks", "_loop", "_main_loop"),

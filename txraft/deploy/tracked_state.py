@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from txraft.deploy.replay.checksums import ResultChecksums
@@ -33,6 +33,7 @@ class TrackedState(State):
     :ivar activations: each version of the code that has been active since the restored snapshot, oldest first.
     :ivar ignored: the kinds of difference from the active code to ignore. Set only for a replay in a child process.
     :ivar checksums: the checksums of the results of applied calls.
+    :ivar on_results: if set, it is called with the results of each batch of commands.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class TrackedState(State):
         self.code = self._code = code
         self.activations = list[Activate]()
         self.ignored: Collection[Unconfirmed] = ()
+        self.on_results: Callable[[Sequence[object]], None] | None = None
         self._on_failure = on_failure
         self._difference = Unconfirmed.NONE
         """How `code` differs from the active code."""
@@ -200,12 +202,12 @@ class TrackedState(State):
         if additions and own_code.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
             self.verification.applied_unconfirmed(self.origin, Unconfirmed.SOURCE)
 
-    def pack_result(self, result: object) -> object:
+    def pack_result(self, result: object, is_portable: bool) -> object:
         # Imported lazily, since txraft's own state machines don't need this module.
         from txraft.deploy.switch.result_codec import CannotTravel, encode_result
 
         try:
-            return encode_result(result)
+            return encode_result(result, is_portable)
         except CannotTravel as error:
             raise NotKeepable(f"its result can't be stored: {error}") from None
 
@@ -216,6 +218,14 @@ class TrackedState(State):
             return decode_result(answer, self.code)
         except CannotTravel as error:
             raise NotKeepable(f"this server's code can't read its stored result: {error}") from None
+
+    def _apply_commands(
+        self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool] | None = None
+    ) -> Sequence[object]:
+        results = super()._apply_commands(first_index, commands, time_ms, is_late)
+        if self.on_results is not None:
+            self.on_results(results)
+        return results
 
     def _before_change(self, first_index: int) -> None:
         if self.has_inactive_code:

@@ -194,8 +194,8 @@ class Diversion(Protocol):
         Accept a client's commands, or queries if `kind` is None. Either raise a `Refusal`, or call `waiter` later.
         """
 
-    def on_results(self, first_index: int, results: Sequence[object]) -> None:
-        """Called after each run of entries, with this server's own results."""
+    def on_applied(self) -> None:
+        """Called after each run of entries that this server has applied."""
 
     def tick(self, raft: Raft) -> None: ...
 

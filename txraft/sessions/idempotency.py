@@ -15,6 +15,7 @@ same answer differently.
          the name, which is empty for a client that hasn't logged in, and the command
     "j"  the same, from `Level.V0_5` on, with 16 bytes hash of the values before the name
     "k"  as "i", from `Level.V0_15` on, for a plugin's command. The name is `PLUGIN`, and the arguments are the command
+    "l"  as "k", from `Level.V0_16` on. The result is stored in the portable encoding
 
 The hash of the arguments covers what the client sent, and the hash of the values covers what the method receives. A
 retry must match at least one of them. Neither is sufficient alone: for example, a default such as `uuid4` produces
@@ -22,8 +23,8 @@ different values for each request.
 
 If the command's result is bytes that begin with `?`, the machine has refused it and done nothing. Its key stays unused.
 
-A plugin checks its callers' rights itself, and chooses its own results. So an entry "k" needs no user, and always uses
-its key. Its answer is stored as the bytes that `PluginResults` makes of the result.
+A plugin checks its callers' rights itself, and chooses its own results. So an entry "k" or "l" needs no user, and
+always uses its key. Its answer is stored as the bytes that `PluginResults` makes of the result.
 
 **The table in a snapshot.** The least recently active user comes first. Each is followed by its keys:
 
@@ -33,6 +34,7 @@ its key. Its answer is stored as the bytes that `PluginResults` makes of the res
     "J"  instead of "I": the cluster has had an entry "j"
     "j"  a key of such an entry: as "i", with 16 bytes hash of the values before the answer
     "K"  instead of "I" or "J": the cluster has had an entry "k"
+    "L"  instead of any of those: the cluster has had an entry "l"
 """
 
 from __future__ import annotations
@@ -48,11 +50,11 @@ import msgspec
 from twisted.python.failure import Failure
 
 from txraft.errors import AnswerNotKept, KeyReused, NotAllowed, TooManyKeys
-from txraft.sessions.results import NotKeepable, decode_answer, encode_answer, encode_refusal
+from txraft.sessions.results import REFUSED, NotKeepable, decode_answer, encode_answer, encode_refusal
 from txraft.sessions.users import DEFAULT, UserTable
 
-ENTRY_LETTERS = LETTER, WITH_VALUES, _OF_PLUGIN = b"i", b"j", b"k"
-_MARKS, _USER = (b"I", b"J", b"K"), b"U"
+ENTRY_LETTERS = LETTER, WITH_VALUES, _OF_PLUGIN, _PORTABLE = b"i", b"j", b"k", b"l"
+_MARKS, _USER = (b"I", b"J", b"K", b"L"), b"U"
 LETTERS = (LETTER, WITH_VALUES, *_MARKS, _USER)
 """The first bytes that identify this table's records in a snapshot."""
 
@@ -87,7 +89,7 @@ _TIME = struct.Struct(">Q")
 class PluginResults(Protocol):
     """Converts a plugin's result to a value that `txraft.sessions.results` can store, and back."""
 
-    def pack_result(self, result: object) -> object:
+    def pack_result(self, result: object, is_portable: bool) -> object:
         """:raises NotKeepable: the result can't be converted."""
 
     def unpack_result(self, answer: object) -> object:
@@ -107,6 +109,8 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
     :ivar max_keys: the command is refused if its key is new and the user already has this many keys. So 0 only
         retrieves a stored answer.
     :ivar values_hash: empty if the caller gave no values, and in entries of release 0.4.
+    :ivar is_portable: whether a plugin's result is stored in the portable encoding. The entry decides that, because
+        digests cover the stored bytes.
     """
 
     user: str
@@ -116,10 +120,13 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
     max_keys: int
     command: bytes
     values_hash: bytes = b""
+    is_portable: bool = False
 
     @property
     def letter(self) -> bytes:
-        return _OF_PLUGIN if self.user == PLUGIN else WITH_VALUES if self.values_hash else LETTER
+        if self.user == PLUGIN:
+            return _PORTABLE if self.is_portable else _OF_PLUGIN
+        return WITH_VALUES if self.values_hash else LETTER
 
     def encode(self) -> bytes:
         name = self.user.encode()
@@ -132,9 +139,9 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
         start = _ENTRY.size + (len(_NO_HASH) if data[:1] == WITH_VALUES else 0)
         if len(data) < start or len(data) < (stop := start + data[_ENTRY.size - 1]):
             raise ValueError("a command with an idempotency key is incomplete")
-        _, key_hash, arguments_hash, age_ms, max_keys, _ = _ENTRY.unpack_from(data)
+        letter, key_hash, arguments_hash, age_ms, max_keys, _ = _ENTRY.unpack_from(data)
         user, values_hash = data[start:stop].decode(), data[_ENTRY.size : start]
-        return cls(user, key_hash, arguments_hash, age_ms, max_keys, data[stop:], values_hash)
+        return cls(user, key_hash, arguments_hash, age_ms, max_keys, data[stop:], values_hash, letter == _PORTABLE)
 
 
 class _Account:
@@ -187,6 +194,11 @@ class KeyTable:
 
     def __len__(self) -> int:
         return sum(len(account.records) for account in self._accounts.values())
+
+    @property
+    def has_portable_results(self) -> bool:
+        """Whether the cluster has had an entry "l", which shows that all members support it."""
+        return self.mark == _PORTABLE.upper()
 
     def size_of(self, user: str) -> int:
         """Return about how many bytes a user's keys and answers take. This may differ between servers."""
@@ -282,9 +294,11 @@ class KeyTable:
         if (account := self._accounts.get(PLUGIN)) is None:
             return b""
         hashed = hashlib.blake2b(digest_size=16)
+        # The reason why a result wasn't stored may depend on the order of a set, or on Python's version.
+        skips_reasons = self.has_portable_results
         for record in account.records.values():
             progress(1)
-            hashed.update(record)
+            hashed.update(record[: _HEAD.size] if skips_reasons and record.startswith(REFUSED, _HEAD.size) else record)
         return hashed.digest()
 
     # -- snapshots
@@ -333,7 +347,7 @@ class KeyTable:
 
 def _kept(entry: KeyedCommand, result: object, results: PluginResults) -> bytes:
     try:
-        return encode_answer(results.pack_result(result) if entry.user == PLUGIN else result)
+        return encode_answer(results.pack_result(result, entry.is_portable) if entry.user == PLUGIN else result)
     except NotKeepable as error:
         return encode_refusal(error)
 

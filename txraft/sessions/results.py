@@ -28,6 +28,9 @@ The maximum nesting depth of tuples in a result.
 This and `MAX_ANSWER_BYTES` determine which results a session stores. All servers must agree, so never change them.
 """
 
+REFUSED = b"!"
+"""The first byte of the record that is stored in place of a result that can't be stored."""
+
 _LENGTH = struct.Struct(">I")
 _BYTES = struct.Struct(">cI")
 _CONSTANTS: dict[object, bytes] = {None: b"N", True: b"T", False: b"F"}
@@ -78,7 +81,7 @@ def encode_long_answer(result: bytes) -> bytes:
 
 def encode_refusal(why: NotKeepable) -> bytes:
     """Return the record that is stored in place of a result that can't be stored."""
-    return b"!" + str(why).encode()
+    return REFUSED + str(why).encode()
 
 
 def _encode(result: object, parts: list[bytes], room: int, depth: int) -> int:
@@ -121,7 +124,7 @@ def decode_answer(data: bytes) -> object:
     :raises ValueError: `data` is damaged.
     """
     try:
-        if data[:1] == b"!":
+        if data[:1] == REFUSED:
             return NotKeepable(data[1:].decode())
         value, stop = _decode(data, 0, 0)
     except (IndexError, struct.error) as error:

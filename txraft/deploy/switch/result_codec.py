@@ -3,8 +3,8 @@ Serializes a plugin's results with their exact types, so that a standby can retu
 The table of idempotency keys stores results in this format, so every later release must read it.
 
 `pickle` would let the sender call any function. This decoder only looks up classes that are already imported, creates
-instances without their constructors, and fills in the attributes. So it imports nothing, and runs none of the user's
-code. An object that occurs twice arrives as two copies.
+instances without their constructors, and fills in the attributes. So it runs none of the user's code, and imports
+nothing but time zones. An object that occurs twice arrives as two copies.
 
 A release may move a class to a different module. So if a class is missing, and exactly one of the receiver's user
 modules defines a class of that name, the decoder uses that class.
@@ -15,12 +15,19 @@ array whose first item is its kind. A class is written as `module:name`.
     ["object", class, content, attributes]    content: what its built-in base holds, such as the items of a tuple
     ["constant", class, name]                 an instance that callers compare by identity, such as a sentinel
     ["enum", class, name]    ["flag", class, names, unnamed bits]    ["type", name]    ["unset"]    ["failure", error]
-    ["protobuf", full name, bytes]
+    ["protobuf", full name, bytes]            ["new", class, arguments]
+
+The *portable* encoding gives a result the same bytes with any hash seed, Python version and host, because digests cover
+stored results. It sorts sets, and omits Python's internals: private modules, caches, and names that a version has
+added. A dict keeps its order, since callers can see it. Log entries of 0.15 select the earlier encoding, which must
+never change. The decoder reads both.
 """
 
 from __future__ import annotations
 
+import ipaddress
 import os
+import re
 import sys
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -28,6 +35,7 @@ from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
+from fractions import Fraction
 from functools import lru_cache, reduce
 from inspect import getattr_static
 from operator import attrgetter, length_hint, or_
@@ -40,6 +48,7 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 from twisted.python.failure import Failure
 
+from txraft.sessions.results import MAX_ANSWER_BYTES
 from txraft.user_code.fingerprint import Code
 from txraft.user_code.ownership import is_stdlib
 from txraft.util.fields import Field, fields_of, post_init_of
@@ -57,6 +66,8 @@ _MAX_EQUAL_HASHES = 256
 _PLAIN = {type(None), bool, int, float, str, bytes}
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, bytes, tuple, list, dict, set, frozenset)}
 _RECORD_MODULES = {"builtins", "collections", "fractions", "ipaddress", "types", "uuid", "urllib.parse"}
+_ADDED_SLOTS = {"name_from", "_metadata", "_keep_empty"}
+"""Optional slots that Python has added since 3.11, to `ImportError`, `SyntaxError` and parsed URLs."""
 _UNSET = object()
 _DAY = ("year", "month", "day")
 _TIME = ("hour", "minute", "second", "microsecond", "tzinfo", "fold")
@@ -66,13 +77,14 @@ class CannotTravel(ValueError):
     """A result can't be serialized for another server, or deserialized there. The message contains none of its data."""
 
 
-def encode_result(result: object) -> bytes:
+def encode_result(result: object, is_portable: bool = True) -> bytes:
     """
     Serialize the result of a plugin's command or query with its exact types, to send it to another server.
 
+    :param is_portable: False for the encoding of 0.15.
     :raises CannotTravel: a part of the result has an unsupported type, or the result exceeds a limit.
     """
-    data: bytes = _attempt(lambda: msgspec.msgpack.encode(_Codec().encode(result, 0)))
+    data: bytes = _attempt(lambda: msgspec.msgpack.encode(_Codec(None, is_portable).encode(result, 0)))
     _require_size(len(data))
     return data
 
@@ -127,10 +139,15 @@ def _new_dict(base: Any, kind: type, items: list[Any]) -> Any:
 
 
 def _new_zone(base: Any, kind: type, items: list[Any]) -> Any:
-    # For a zone that the system doesn't have, `ZoneInfo` would import the tzdata package.
-    if not any(os.path.isfile(os.path.join(path, items[0])) for path in zoneinfo.TZPATH):
-        raise CannotTravel("the system lacks its time zone")
-    return base(items[0])
+    try:
+        return base(*items)
+    except zoneinfo.ZoneInfoNotFoundError:
+        raise CannotTravel("this host doesn't have its time zone; install the package tzdata") from None
+
+
+def _new_path(base: Any, kind: type, items: list[Any]) -> Any:
+    [path] = items
+    return _new(base, kind, os.fsdecode(path) if type(path) is bytes else str.__str__(path))
 
 
 def _from_arguments(base: Any, kind: type, items: list[Any]) -> Any:
@@ -150,7 +167,7 @@ _BASES: dict[type, tuple[Callable[[Any], Collection[Any]], Callable[[Any, type, 
     **dict.fromkeys((tuple, list, set, frozenset), (list, _new)),
     **dict.fromkeys((dict, OrderedDict, defaultdict), (lambda value: [*value, *value.values()], _new_dict)),
     **dict.fromkeys((bytes, bytearray), (lambda value: [bytes(memoryview(value))], _from_bytes(bytes))),
-    **dict.fromkeys((PosixPath, PurePosixPath), (lambda value: [os.fsencode(value)], _from_bytes(os.fsdecode))),
+    **dict.fromkeys((PosixPath, PurePosixPath), (lambda value: [os.fsencode(value)], _new_path)),
     int: (
         lambda value: [value.to_bytes(value.bit_length() // 8 + 1, signed=True)],
         _from_bytes(lambda data: int.from_bytes(data, signed=True)),
@@ -176,8 +193,21 @@ Maps each supported built-in type to two functions: one extracts a value's conte
 of the type, or of a subclass, from that content.
 """
 
-_OF_NUMBERS = {float, complex, range, date, time, datetime, timedelta}
+_OF_NUMBERS = {float, complex, range, date, time, datetime, timedelta, zoneinfo.ZoneInfo}
 """Types whose constructors may be given only plain values, because they would call user methods such as `__index__`."""
+
+
+def _spell_ipv6(value: Any) -> list[str]:
+    """Spell an IPv6 address or network in hexadecimal. Since 3.13, `str` writes a mapped IPv4 address in decimal."""
+    return [re.sub("^[^%/]+", getattr(value, "network_address", value).packed.hex(":", 2), str(value))]
+
+
+_ARGUMENTS: dict[type, Callable[[Any], Collection[Any]]] = {
+    Fraction: Fraction.as_integer_ratio,
+    **dict.fromkeys((ipaddress.IPv4Address, ipaddress.IPv4Interface, ipaddress.IPv4Network), lambda ip: [str(ip)]),
+    **dict.fromkeys((ipaddress.IPv6Address, ipaddress.IPv6Interface, ipaddress.IPv6Network), _spell_ipv6),
+}
+"""Python's classes whose attributes are private or cached. The portable encoding has their constructors' arguments."""
 
 
 # -- classes
@@ -191,14 +221,23 @@ def _find(name: str) -> Any:
     return reduce(lambda owner, part: getattr_static(owner, part, None), path.split("."), sys.modules.get(module))
 
 
+def _public_name(name: str) -> str:
+    """Return the `module:name` that a class of Python's has in all versions, such as `pathlib` for `pathlib._local`."""
+    module, _, title = name.partition(":")
+    public = f"{module.lstrip('_').partition('._')[0]}:{title}".replace("re:PatternError", "re:error")
+    return public if public != name and is_stdlib(public.partition(":")[0]) and _find(public) else name
+
+
 def _present_name(name: str, code: Code | None) -> str:
     """
     Return the local `module:name` of a class that the sender has named, since a release may have moved the class.
 
     :raises CannotTravel: several classes match.
     """
-    if code is None or issubclass(type(_find(name)), type):
+    if issubclass(type(_find(name)), type):
         return name
+    if (public := _public_name(name)) != name or code is None:
+        return public
     paths = (path.removesuffix(".py").removesuffix("/__init__") for path in code.dependencies)
     modules = {*code.modules, *(path.replace("/", ".") for path in paths)}
     title = name.partition(":")[2]
@@ -242,6 +281,7 @@ class _Class:
     Splits the instances of one class into plain content and attributes for encoding, and rebuilds them when decoding.
 
     :ivar base: the built-in type that the class derives from.
+    :ivar items: the names of a named tuple's items; empty for any other class.
     """
 
     def __init__(self, name: str) -> None:
@@ -253,6 +293,9 @@ class _Class:
         self.base: Any = next(each for each in kind.__mro__ if each in _BASES or _is_native(each))
         self.is_error = issubclass(kind, BaseException)
         self.is_struct = issubclass(kind, msgspec.Struct)
+        self.is_enum = issubclass(kind, Enum)
+        self.is_set = self.base in (set, frozenset)
+        self.arguments = next((get for each, get in _ARGUMENTS.items() if each is kind), None)
         self.may_be_key = not any(map(_is_users, (kind.__hash__, kind.__eq__, kind.__getattribute__)))
         self.slots = {
             field: slot
@@ -261,7 +304,14 @@ class _Class:
             for field, slot in vars(each).items()
             if type(slot) is MemberDescriptorType and field != "__suppress_context__" and each is not AttributeError
         }
-        self.fields = dict.fromkeys(self.slots, _UNSET) | _declared_fields(kind)
+        declared = _declared_fields(kind)
+        self.fields = dict.fromkeys(self.slots, _UNSET) | declared
+        self.items = [*declared] if self.base is tuple else []
+        self.is_of_python = is_stdlib(kind.__module__)
+        self.public_name = public if _find(public := _public_name(name)) is kind else name
+        added = _ADDED_SLOTS & self.slots.keys()
+        self._added = [each for each in added if is_stdlib(self.slots[each].__objclass__.__module__)]
+        self._is_path = self.base in (PosixPath, PurePosixPath)
         self._problem = self._find_problem()
 
     def constants(self) -> dict[int, str]:
@@ -290,10 +340,10 @@ class _Class:
         if self.is_struct and post_init_of(kind) and not isinstance(kind.__init_subclass__, BuiltinFunctionType):
             return f"{self.name} has the method __init_subclass__"
         is_record = self.base in _BASES and (kind is self.base or module in _RECORD_MODULES or not is_stdlib(module))
-        is_data = self.is_error or self.is_struct or (is_record and kind is not object and not issubclass(kind, Enum))
+        is_data = self.is_error or self.is_struct or (is_record and kind is not object and not self.is_enum)
         return "" if is_data else f"{self.name} is not plain data"
 
-    def split(self, value: Any) -> tuple[Collection[Any], dict[str, Any]]:
+    def split(self, value: Any, is_portable: bool) -> tuple[Collection[Any], dict[str, Any]]:
         """
         Split an instance for encoding. Return the content of its built-in base type, such as a list's items, and its
         attributes.
@@ -305,8 +355,14 @@ class _Class:
         if "_attrs_cached_hash" in attributes:
             # Hashes differ between processes.
             attributes["_attrs_cached_hash"] = None
-        if self.is_struct or (self.base is tuple and fields):
+        if is_portable and self._added:
+            # Only `_keep_empty=True` affects a result. The other slots improve tracebacks.
+            attributes = {name: item for name, item in attributes.items() if item is True or name not in self._added}
+        if self.is_struct or self.items:
             return (), attributes
+        if self._is_path and is_portable:
+            # A path's bytes depend on the host's locale.
+            return [os.fspath(value)], attributes
         return value.args if self.is_error else _BASES[self.base][0](value), attributes
 
     def join(self, content: list[Any], attributes: dict[str, Any]) -> Any:
@@ -315,14 +371,16 @@ class _Class:
         """
         if self._problem:
             raise CannotTravel(self._problem)
+        for name in self._added:
+            attributes.setdefault(name, _UNSET)
         attributes |= {name: self._default(name) for name in self.fields if name not in attributes}
         if self.is_struct:
             [made] = record_of(self.kind).make(1)
         elif self.is_error:
             made = self.base.__new__(self.kind)
             BaseException.__init__(made, *content)
-        elif self.base is tuple and self.fields:
-            made = tuple.__new__(self.kind, map(attributes.pop, self.fields))
+        elif self.items:
+            made = tuple.__new__(self.kind, map(attributes.pop, self.items))
         elif self.base in _OF_NUMBERS and not {*map(type, content)} <= {*_PLAIN, timezone, zoneinfo.ZoneInfo}:
             raise CannotTravel(f"{self.name} contains an instance of a custom class")
         else:
@@ -368,7 +426,8 @@ def _analysed(name: str, kind_id: int) -> _Class:
 class _Codec:
     """Encodes or decodes one result, and enforces the limits on its size, depth and number of objects."""
 
-    def __init__(self, code: Code | None = None) -> None:
+    def __init__(self, code: Code | None, is_portable: bool = True) -> None:
+        self._is_portable = is_portable
         self._objects = 0
         self._bytes = 0
         self._code = code
@@ -417,19 +476,30 @@ class _Codec:
         of = self._class(f"{kind.__module__}:{kind.__qualname__}")
         if of.kind is not kind:
             raise CannotTravel(f"{of.name} is the name of two classes")
-        if isinstance(value, Flag):
-            return ["flag", of.name, [each.name for each in value], value.value - sum(each.value for each in value)]
-        if isinstance(value, Enum):
-            return ["enum", of.name, value._name_]
+        is_portable = self._is_portable
+        name = of.public_name if is_portable else of.name
+        if of.is_enum:
+            if isinstance(value, Flag):
+                return ["flag", name, [each.name for each in value], value.value - sum(each.value for each in value)]
+            # Python renames members, such as those of `HTTPStatus`.
+            is_numbered = is_portable and of.is_of_python and type(value._value_) is int
+            return ["enum", name, value._value_ if is_numbered else value._name_]
+        if is_portable and of.arguments:
+            return ["new", name, self._encode_each(of.arguments(value), depth + 1)]
         if of not in self._constants:
             self._constants[of] = of.constants()
         if constant := self._constants[of].get(id(value)):
-            return ["constant", of.name, constant]
-        content, attributes = of.split(value)
-        items = content and (self._raw(content, content) or self._encode_each(content, depth + 1))
-        if attributes and (raw := self._raw(attributes, attributes.values())):
-            return ["object", of.name, items, raw]
-        return ["object", of.name, items, {name: self.encode(item, depth + 1) for name, item in attributes.items()}]
+            return ["constant", name, constant]
+        content, attributes = of.split(value, is_portable)
+        items: Any = content and (self._raw(content, content) or self._encode_each(content, depth + 1))
+        # A longer set can't be stored, so no digest covers it, and sorting it would delay the leader's heartbeats.
+        if of.is_set and is_portable and len(content) < MAX_ANSWER_BYTES:
+            items = sorted(content if type(items) is msgspec.Raw else items, key=msgspec.msgpack.encode)
+        if not attributes:
+            return ["object", name, items, attributes]
+        if raw := self._raw(attributes, attributes.values()):
+            return ["object", name, items, raw]
+        return ["object", name, items, {field: self.encode(item, depth + 1) for field, item in attributes.items()}]
 
     def _encode_each(self, content: Collection[object], depth: int) -> list[object]:
         # In a collection that mixes them with objects, plain values are encoded one by one too, so limit their number.
@@ -465,6 +535,12 @@ class _Codec:
             case ["object", _, list(content), dict(attributes)]:
                 attributes = {name: self.decode(item, depth + 1, is_key) for name, item in attributes.items()}
                 return of.join(self._decode_content(of.base, content, depth + 1, is_key), attributes)
+            case ["new", _, list(content)] if of.arguments:
+                arguments = self._decode_content(object, content, depth + 1, is_key)
+                if {*map(type, arguments)} == {int if of.kind is Fraction else str}:
+                    return of.kind(*arguments)
+            case ["enum", _, int(number)] if number in of.kind._value2member_map_:
+                return of.kind._value2member_map_[number]
             case ["enum", _, name] if name in of.kind.__members__:
                 return of.kind.__members__[name]
             case ["flag", _, list(names), int(bits)] if {*names} <= of.kind.__members__.keys():

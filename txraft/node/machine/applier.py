@@ -128,7 +128,7 @@ class Applier:
                 self._proposals.meters.commands_run += count
             raft.applied(run.last_index)
             if diversion is not None:
-                diversion.on_results(run.first_index, results)
+                diversion.on_applied()
             if self._restrictions and run.kind is not _CHECK:
                 self._proposals.end(self._restrictions[0].why, kept_index=0)
             must_stop = self._on_applied(raft, run)

@@ -12,6 +12,8 @@ import attrs
 from zope.interface import alsoProvides, implementer
 
 from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.rules.own_code import wants_protection
+from txraft.deploy.switch.result_check import ResultCheck
 from txraft.interfaces import (
     IComparedMachine,
     IPreparedRestore,
@@ -109,6 +111,7 @@ class Record:
     :ivar compares: whether servers that start from now on compare their states.
     :ivar skews: by server id, bytes that alter the server's digest, to simulate a diverged state. Installing another
         server's snapshot removes them. None means that no test does this, so any alarm is false.
+    :ivar new_warnings: the warnings of `results` that the cluster hasn't issued yet.
     :param new_machine: returns a new machine.
     :param judging: a context manager that ends the run if an invariant is broken in its block.
     """
@@ -118,6 +121,8 @@ class Record:
         self.compares = False
         self.skews: dict[str, bytes] | None = None
         self.histories = Histories()
+        self.new_warnings: list[str] = []
+        self.results = ResultCheck(self.new_warnings.append)
         self._new_machine = new_machine
         self.judging = judging
         self._replaying: Any = None
@@ -243,6 +248,8 @@ class Witness:
         self._server_id = server.server_id
         self._record = record
         self.history = b""
+        is_ours = isinstance(self._machine, MachineExtras) or type(self._machine).__module__.startswith("txraft.")
+        self._is_relayed = not is_ours and wants_protection(None, self._machine) is not False
         if IPreparedRestore.providedBy(server.machine):
             alsoProvides(self, IPreparedRestore)
 
@@ -269,6 +276,9 @@ class Witness:
         self._server.be_busy(self._server.apply_seconds)
         with self._record.judging():
             results: Sequence[object] = self._machine.apply(first_index, commands, time_ms)
+        # The node reports an `apply` that returns anything else.
+        if self._is_relayed and isinstance(results, list | tuple):
+            self._record.results.commands(results)
         return results
 
     def _record_step(self, position: Position, time_ms: int, what: bytes | int) -> None:
@@ -294,7 +304,8 @@ class Witness:
 
     def query(self, request: bytes) -> object:
         with self._record.judging():
-            return self._machine.query(request)
+            answer = self._machine.query(request)
+        return self._record.results.query(answer) if self._is_relayed else answer
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         """See `IComparedMachine`. A machine without that interface is compared by its snapshot."""

@@ -15,7 +15,7 @@ from zope.interface.verify import verifyObject
 from txraft.config.plugins import check_service_keys, find_state_machine, id_of
 from txraft.config_values import build_with
 from txraft.deploy.rules.own_code import wants_protection
-from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
+from txraft.deploy.switch.result_check import ResultCheck
 from txraft.errors import ConfigError
 from txraft.interfaces import ISimulatedPlugin
 from txraft.machine_extras import ClassPlugin, MachineExtras
@@ -65,7 +65,8 @@ class MachineWorkload:
         :param seed: decides how batches are split, and at which index a snapshot is restored.
         """
         self.outcomes = Outcomes()
-        self.stuck_results: dict[str, str] = {}
+        self._results = ResultCheck()
+        self.stuck_results = self._results.warnings
         # Every other run applies commands one at a time, so that an error names the right one.
         self.chronicle = Chronicle(splits=seed % 2 == 1)
         self._reference = machine
@@ -103,8 +104,10 @@ class MachineWorkload:
 
         def answered(answer: Answered) -> bool:
             self.outcomes.answered()
-            if self._is_relayed and not (kind == "query" and isinstance(answer.value, Exception)):
-                self._try_to_relay(kind, answer.value)
+            if self._is_relayed and kind == "command":
+                self._results.commands([answer.value])
+            elif self._is_relayed and not isinstance(answer.value, Exception):
+                self._results.query(answer.value)
             # Queries may see the same state, but each command makes a new one.
             if answer.index < before + (kind == "command"):
                 self._stale.append((kind, number, answer.index, before))
@@ -116,16 +119,6 @@ class MachineWorkload:
             return False
 
         return outcome.addCallbacks(answered, failed)
-
-    def _try_to_relay(self, kind: str, result: object) -> None:
-        try:
-            decode_result(encode_result(result))
-        except CannotTravel as error:
-            self.stuck_results[str(error)] = (
-                f"the result of a {kind} can't be sent between servers: {error}. During a rollout, a standby would "
-                "give the new code's result instead of the active code's. Return plain data; see "
-                "docs/plugin-deployments.md#calls-on-a-standby"
-            )
 
     def _send(self, node: RaftNode, kind: str, rng: random.Random) -> Deferred[Any]:
         if kind == "query":
