@@ -77,6 +77,7 @@ def test_identity_and_caches_do_not_change_the_bytes():
         (pathlib.Path("/é"), named("pathlib:PosixPath", ["/é"])),
         (urllib.parse.urlsplit("http://a/b"), named("urllib.parse:SplitResult", **URL)),
         (http.HTTPStatus(422), ["enum", "http:HTTPStatus", 422]),
+        (re.IGNORECASE, ["flag", "re:RegexFlag", [], 2]),
         (Fraction(1, 3), ["new", "fractions:Fraction", [1, 3]]),
         (ipaddress.ip_network("1.2.3.4/32"), ["new", "ipaddress:IPv4Network", ["1.2.3.4/32"]]),
         (

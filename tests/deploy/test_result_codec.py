@@ -135,6 +135,7 @@ VALUES = [
     *(Taken("a", owner="b"), OSError(2, "gone"), OSError(2, "gone", "f"), OSError("x"), StopIteration(1)),
     *(Overloaded("key", 3), UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"), json.JSONDecodeError("bad", "{", 1)),
     *(AttributeError("x", obj=threading.Lock()), msgspec.DecodeError("bad"), CheckedRow(), CheckedRow([1])),
+    ExceptionGroup("both", [KeyError(1), OSError(2, "gone")]),
 ]
 
 

@@ -230,12 +230,11 @@ def _public_name(name: str) -> str:
 
 def _present_name(name: str, code: Code | None) -> str:
     """
-    Return the local `module:name` of a class that the sender has named, since a release may have moved the class.
+    Return the local `module:name` of a class that doesn't have the sender's name, since Python or a release may have
+    moved the class.
 
     :raises CannotTravel: several classes match.
     """
-    if issubclass(type(_find(name)), type):
-        return name
     if (public := _public_name(name)) != name or code is None:
         return public
     paths = (path.removesuffix(".py").removesuffix("/__init__") for path in code.dependencies)
@@ -377,7 +376,9 @@ class _Class:
         if self.is_struct:
             [made] = record_of(self.kind).make(1)
         elif self.is_error:
-            made = self.base.__new__(self.kind)
+            # A group's members are read-only.
+            group = ("message", "exceptions") if issubclass(self.kind, BaseExceptionGroup) else ()
+            made = self.base.__new__(self.kind, *map(attributes.pop, group))
             BaseException.__init__(made, *content)
         elif self.items:
             made = tuple.__new__(self.kind, map(attributes.pop, self.items))
@@ -436,8 +437,10 @@ class _Codec:
 
     def _class(self, name: str) -> _Class:
         if name not in self._classes:
-            present = _present_name(name, self._code)
-            self._classes[name] = _analysed(present, id(_find(present)))
+            present = name
+            if not issubclass(type(kind := _find(name)), type):
+                kind = _find(present := _present_name(name, self._code))
+            self._classes[name] = _analysed(present, id(kind))
         return self._classes[name]
 
     def _count(self, depth: int) -> None:
@@ -479,10 +482,11 @@ class _Codec:
         is_portable = self._is_portable
         name = of.public_name if is_portable else of.name
         if of.is_enum:
-            if isinstance(value, Flag):
-                return ["flag", name, [each.name for each in value], value.value - sum(each.value for each in value)]
-            # Python renames members, such as those of `HTTPStatus`.
+            # Python renames and removes members, such as those of `HTTPStatus`.
             is_numbered = is_portable and of.is_of_python and type(value._value_) is int
+            if isinstance(value, Flag):
+                named = [] if is_numbered else [*value]
+                return ["flag", name, [each.name for each in named], value.value - sum(each.value for each in named)]
             return ["enum", name, value._value_ if is_numbered else value._name_]
         if is_portable and of.arguments:
             return ["new", name, self._encode_each(of.arguments(value), depth + 1)]
