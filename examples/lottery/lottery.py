@@ -1,4 +1,4 @@
-"""A lottery with a bug: a restart forgets the round. Find it with `raftctl simulate --machine lottery:plugin`"""
+"""A lottery with a bug: a restart reorders tickets. Find it with `raftctl simulate --machine lottery:plugin`"""
 
 import random
 
@@ -26,7 +26,8 @@ class Lottery:
         if not self.tickets:
             return None
         self.round += 1
-        # Each server has the same seed, so each draws the same winner.
+        # Each server has the same seed, so each draws the same winner. A real lottery needs a seed that players
+        # can't guess: see docs/source-check.md#random-numbers-in-a-plugin.
         winner = random.Random(self.round).choice(self.tickets)
         self.tickets.remove(winner)
         self.winners.append(winner)
@@ -36,11 +37,12 @@ class Lottery:
         return list(self.winners)
 
     def snapshot(self):
-        # The bug: `round` is missing, so a server that loads a snapshot starts again at round 1.
-        return [b" ".join(self.tickets), b" ".join(self.winners)]
+        # The bug: the draw depends on the tickets' order, so a server that loads this draws a different winner.
+        return [b"%d" % self.round, b" ".join(sorted(self.tickets)), b" ".join(self.winners)]
 
     def restore(self, chunks):
-        self.tickets, self.winners = [chunk.split() for chunk in chunks]
+        self.round = int(chunks[0])
+        self.tickets, self.winners = [chunk.split() for chunk in chunks[1:]]
 
 
 @implementer(IStateMachinePlugin, ISimulatedPlugin)

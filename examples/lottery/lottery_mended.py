@@ -5,11 +5,7 @@ from lottery import Lottery, LotteryPlugin
 
 class MendedLottery(Lottery):
     def snapshot(self):
-        return [b"%d" % self.round, *super().snapshot()]
-
-    def restore(self, chunks):
-        self.round = int(chunks[0])
-        super().restore(chunks[1:])
+        return [b"%d" % self.round, b" ".join(self.tickets), b" ".join(self.winners)]
 
 
 plugin = LotteryPlugin(MendedLottery)

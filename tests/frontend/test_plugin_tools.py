@@ -13,7 +13,7 @@ from txraft.admin.operations.entries import spelling_of
 from txraft.config.plugins import find_state_machine
 from txraft.frontend import Plugin, set_tls
 from txraft.frontend.port import tls_of
-from txraft.server.undeclared import undeclared_interfaces
+from txraft.source_check.undeclared import undeclared_interfaces
 
 
 @pytest.mark.parametrize(

@@ -127,7 +127,7 @@ class SnapshotLeavesOut(Guests):
 
     def __init__(self) -> None:
         super().__init__()
-        self.picks = 0
+        self.picks = 0  # deterministic
 
     def pick(self) -> str:
         self.picks += 1

@@ -20,7 +20,7 @@ from txraft.frontend import Plugin
 from txraft.interfaces import IStateMachinePlugin
 from txraft.server.late_addresses import LateAddress
 from txraft.server.secret_values import SecretKey
-from txraft.server.undeclared import undeclared_interfaces
+from txraft.source_check.undeclared import undeclared_interfaces
 from txraft.util.working_directory import StartDirectory
 
 

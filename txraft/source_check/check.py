@@ -54,7 +54,7 @@ def _line(finding: Finding) -> str:
         return f"{finding.site} {finding.text}"
     return (
         f"{finding.site} {finding.text}. If a cluster runs this code, stop no server before you have saved the data: "
-        f"see {finding.rescue}. Then {finding.remedy}"
+        f"{finding.rescue}. Then {finding.remedy}"
     )
 
 
@@ -62,9 +62,10 @@ def _advice(findings: Sequence[Finding], is_active: Callable[[], bool]) -> str:
     comments = " or ".join(sorted({f"`{each.comment}`" for each in findings}))
     # A deployment starts from a snapshot, so it would lose the state of a stub, which has its own rescue.
     if not any(each.is_stub for each in findings) and is_active():
+        why = "If the servers are running, deploy the correction. If they are down, the replay needs this code"
+        why = "A new interface changes how its log replays" if any(each.is_undeclared for each in findings) else why
         return (
-            "This is the cluster's active code. If the servers are running, deploy the correction. If they are down, "
-            f"the replay needs this code: add the comment {comments} to each line above, which is no deployment, start "
-            f"the server, and only then deploy the correction. See {_DOCS}"
+            f"This is the cluster's active code. {why}: add the comment {comments} to each line above, which is no "
+            f"deployment, start the server, and only then deploy the correction. See {_DOCS}"
         )
     return f"Correct the code, or add the comment {comments} to a line that is right as it is. See {_DOCS}"

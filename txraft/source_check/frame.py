@@ -62,6 +62,7 @@ UNKEPT = "<unkept>"
 """Like `CHANGES`, but since the last `keep_changes()`, and including housekeeping and called functions' changes."""
 _HAS_ONE = re.compile(r"[=!]= 1\b|(> 1|>= 2):\s+(raise|return)").search
 """Finds a test that a length is 1."""
+_IS_EMPTY = re.compile(r"(.*, )?(0|False|\[\]|\{\}|(set|list|dict|[\w.]*deque)\(\))\)?").fullmatch
 _CACHE = ". If that is only a cache, leave it out in __getstate__, and reset it in __setstate__"
 
 Locals = dict[str, Value]
@@ -90,6 +91,7 @@ class Effects:
     :ivar unkept: the labels of `UNKEPT` when it returns.
     :ivar keeps: whether it calls `keep_changes`.
     :ivar unstorable: the finding for each place where it leaves a flawed value, or None if it may remove that value.
+    :ivar overwritten: what it adds to `Run.overwritten`.
     :ivar always_raises: whether each of its paths ends with an exception, and one of those is a refusal.
     """
 
@@ -99,6 +101,7 @@ class Effects:
     losses: list[Finding] = attrs.Factory(list)
     unkept: Labels = NO_LABELS
     keeps: bool = False
+    overwritten: Labels = NO_LABELS
     always_raises: bool = False
     unstorable: dict[State, Finding | None] = attrs.Factory(dict)
 
@@ -215,7 +218,7 @@ class Frame(abstract.ABC):
 
     def reset(self, target: Value) -> None:
         """Note that a variable's earlier value doesn't matter to the rest of this entry."""
-        if type(target.place) is Variable and not self.conditions:
+        if type(target.place) is Variable and (target.place.is_attribute or not self.conditions):
             self.run.overwritten.add(target.place)
 
     def _change_state(self, target: Value, node: Any, store: Store, order: Labels) -> None:
@@ -268,6 +271,8 @@ class Frame(abstract.ABC):
     def _kind_of_write(self, variable: Variable, store: Store) -> Write:
         if store.how in REMOVING or (store.value is not None and store.value.kind is types.NoneType):
             return Write.REMOVAL
+        if variable.is_attribute and store.how == "replace" and store.node and _IS_EMPTY(ast.unparse(store.node)):
+            return Write.REMOVAL
         is_memo = store.value is not None and store.node is not None and memos.is_memo(self, variable, store)
         return Write.MEMO if is_memo else Write.OTHER
 
@@ -297,7 +302,7 @@ class Frame(abstract.ABC):
         value = models.assigned(self, owner, name, value)
         target = lookups.attribute(self, owner, name, is_read=False)
         is_shared = owner.place is not None or type(owner.live) is Module or issubclass(type(owner.live), type)
-        if is_shared and target.place is not None:
+        if (is_shared and target.place is not None) or getattr(target.place, "is_attribute", False):
             self._replace(target._replace(labels=owner.labels), node, value, value_node)
         if owner.fields is not None and type(target.place) is not State:
             owner.fields[name] = self._assigned(value)

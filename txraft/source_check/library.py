@@ -73,6 +73,7 @@ _CHANGE_ARGUMENT = re.compile(r"heapq\.heap(push|pop|ify|replace|pushpop)|bisect
 
 _CHANGING = {*APPENDING, *REMOVING, "add", "reverse", "rotate", "setdefault", "sort", "subtract", "update"}
 _CHANGING |= {"difference_update", "intersection_update", "symmetric_difference_update"}
+_NO_HANDLERS = {"chunks", "digest", "image", "query", "restore", "restoring", "snapshot"}
 _SET_OPERATIONS = {"difference", "intersection", "symmetric_difference", "union"}
 
 
@@ -155,6 +156,7 @@ def _reflect(frame: Frame, name: str, call: Arguments) -> Value | None:
             return merge([frame.attribute(first, attribute), *call.arguments[2:]])
         case "getattr", _ if (prefix := _prefix_of(call.source(1))) or frame.run.follows_any_method:
             names = {each for base in getattr(first.type, "__mro__", ()) for each in vars(base)}
+            names -= _NO_HANDLERS
             found = (
                 frame.attribute(first, each) for each in sorted(names) if each.startswith(prefix) and "__" not in each
             )

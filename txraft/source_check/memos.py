@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
 
 _CACHE = re.compile("cache|memo|lru", re.IGNORECASE).search
+_FLAG = re.compile(r"if (?:not )?(self\.\w+):.*\1 = (True|False)", re.DOTALL).search
 
 
 def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
@@ -27,7 +28,11 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
         has_inputs = any(isinstance(each, ast.arg) and each.arg != "cls" for each in ast.walk(frame.function.node.args))
         return not has_inputs and any(type(each) is Variable for each in frame.conditions)
     labels, function = (store.value or NOTHING).all_labels() - frame.conditions, frame.function.node
-    if {each for each in labels if type(each) is State or each is TIME} - store.key.all_labels():
+    is_tested = any(type(each) is Variable and each.overlaps(variable) for each in frame.conditions)
+    # A plugin may cache what it derives from its state, and note in a second attribute whether that is up to date.
+    is_guarded = any(type(each) is Variable for each in frame.tests) or bool(_FLAG(frame.function.text))
+    is_cache = variable.is_attribute and (is_tested or is_guarded)
+    if {each for each in labels if (type(each) is State and not is_cache) or each is TIME} - store.key.all_labels():
         return False
     # The setter of a cache class can't know where the value comes from.
     if frame.receiver.place == variable.whole and store.key_node and _CACHE(f"{frame.title} {variable.site.title}"):
@@ -39,8 +44,7 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
         return False
     if _inputs_of(function, store.node, store.key_node):
         return False
-    is_tested = any(type(each) is Variable and each.overlaps(variable) for each in frame.conditions)
-    is_lazy = is_tested or store.how == "setdefault" or frame.has_text("except KeyError")
+    is_lazy = is_tested or is_cache or store.how == "setdefault" or frame.has_text("except KeyError")
     return is_lazy or (store.how == "=" and not _inputs_of(function, store.node, None))
 
 
@@ -63,7 +67,7 @@ def _inputs_of(function: Definition, value: ast.AST, key: ast.AST | None) -> set
     found = [*names_in(value) - known - aliases]
     for name in found:
         # The memo itself, as in `MEMO.get(key)`, is no source of its other entries.
-        if not _is_subscripted(function, name):
+        if name != "self" and not _is_subscripted(function, name):
             found += sources.get(name, set()) - known - aliases - {*found}
     return {each.arg for each in ast.walk(function.args) if isinstance(each, ast.arg)} & {*found} - {"self", "cls"}
 

@@ -80,12 +80,16 @@ class Variable:
     :ivar site: its declaration.
     :ivar key: the attribute or the constant key that is meant, or None for the whole variable.
     :ivar is_cached: whether it is the value of a `cached_property`.
+    :ivar is_attribute: whether it is an attribute that a plugin's snapshot doesn't bring back. See `omissions`.
+    :ivar starts_filled: whether that attribute's initial value is certainly true.
     """
 
     site: Site
     is_accepted: bool = False
     key: object = None
     is_cached: bool = False
+    is_attribute: bool = False
+    starts_filled: bool = False
 
     @property
     def whole(self) -> Variable:

@@ -34,7 +34,7 @@ from txraft.errors import WrongVersion
 
 pytestmark = [pytest.mark.process, pytest.mark.full]
 
-NO_DIGESTS = "machine.py", "(IStateMachine, IComparedMachine)", "(IStateMachine)"
+NO_DIGESTS = "machine.py", ", IComparedMachine)\nclass Registry:", ")\nclass Registry:  # deterministic"
 NEXT_RELEASE = "machine.py", "MAX_SECONDS = 3600", "MAX_SECONDS = 60"
 with_and_without_digests = pytest.mark.parametrize("edits", [(), (NO_DIGESTS,)], ids=["digests", "no digests"])
 
@@ -232,7 +232,6 @@ def test_it_stays_useful_during_a_spike_and_afterwards(start):
 def test_a_mistake_is_undone_after_a_crash_and_a_release(start, edits):
     wait_for_health(servers := start(1, *edits))
     [server] = servers
-    assert ("txraft ignores Registry.digest" in server.output) == bool(edits)
     lease = ask(server, "printer", 600)
     ask(server, "%1b%0a", 600)
     ask(server, "printer", 0)

@@ -1,4 +1,8 @@
-"""Warns about a plugin or machine that has the members of an optional interface, but doesn't declare the interface."""
+"""
+Finds the optional interfaces that a plugin or machine has members of, but doesn't declare.
+
+All members of an interface that has several are no coincidence, so they are refused. Anything less is a warning.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,8 @@ _OF_MACHINE = {
     interfaces.ISlicedMachine: ("apply_until",),
     interfaces.IProposingMachine: ("next_command",),
     interfaces.IVersionedMachine: ("version_in_force",),
+    interfaces.ILeveledMachine: (),
+    interfaces.IMachineWithParts: (),
     interfaces.ISnapshotImage: ("snapshot_way",),
     interfaces.IPreparedRestore: ("restoring",),
 }
@@ -29,16 +35,28 @@ For each optional interface, the members that show that a class means to impleme
 _OF_PLUGIN = {interfaces.ITextPlugin: ("command_from_text",)}
 
 
+def refused_interfaces(machine: object) -> list[Any]:
+    """Return the interfaces that a machine has completely, but doesn't declare, without those that others extend."""
+    found = [each for each in _OF_MACHINE if _is_complete(machine, each) and each(machine, None) is None]
+    return [each for each in found if not any(other.extends(each) for other in found)]
+
+
 def undeclared_interfaces(plugin: object, machine: object) -> Iterator[str]:
-    """Yield a warning for each interface that seems to be implemented, but isn't declared."""
+    """Yield a warning for each interface that seems to be implemented, but is neither declared nor refused."""
     for owner, table in ((machine, _OF_MACHINE), (plugin, _OF_PLUGIN)):
         for interface, names in table.items():
-            if (found := [name for name in names if _has(owner, interface[name])]) and interface(owner, None) is None:
+            found = [name for name in names if _has(owner, interface[name])]
+            if found and interface(owner, None) is None and not _is_complete(owner, interface):
                 yield (
                     f"txraft ignores {type(owner).__name__}.{found[0]}, since the class doesn't declare the interface "
                     f"that it belongs to. Add @implementer({interface.__name__}), which needs "
                     f"{', '.join(sorted(interface))}. If `{found[0]}` has another purpose, rename it."
                 )
+
+
+def _is_complete(owner: object, interface: Any) -> bool:
+    names = [*interface]
+    return len(names) > 1 and all(inspect.getattr_static(owner, each, names) is not names for each in names)
 
 
 def _has(owner: object, member: Any) -> bool:
