@@ -34,7 +34,7 @@ from txraft.util.fields import is_model, names_of
 MODEL = "model"
 
 _TITLES = {OBJECT: "a plain class", RECORD: "a dataclass or the like", MODEL: "a pydantic model"}
-_CONTAINERS = dict, list, tuple, set, frozenset, deque
+CONTAINERS = dict, list, tuple, set, frozenset, deque
 
 
 class ClassRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -218,7 +218,7 @@ def values_within(value: object) -> Iterator[list[Any]]:
     while level:
         yield level
         kinds = {*map(type, level)}
-        branches = {kind for kind in kinds if issubclass(kind, _CONTAINERS) or family_of(kind) in (RECORD, OBJECT)}
+        branches = {kind for kind in kinds if issubclass(kind, CONTAINERS) or family_of(kind) in (RECORD, OBJECT)}
         branches |= {*filter(is_sorted, kinds)}
         fresh = {id(each): each for each in level if type(each) in branches and id(each) not in seen}
         seen.update(fresh)
