@@ -183,9 +183,9 @@ class AnswerNotKept(Refusal):
     """
     The result of a command in a session, or with a key, is permanently unavailable. Repeating the command doesn't help.
 
-    The message says which of two cases applies. Either the result couldn't be stored, in which case the command was
-    executed. Or the client had declared that it no longer needs the result, in which case the command may or may not
-    have been executed.
+    The message says which of two cases applies. Either the result couldn't be stored or sent to a standby, in which
+    case the command was executed. Or the client had declared that it no longer needs the result, in which case the
+    command may or may not have been executed.
     """
 
 

@@ -84,4 +84,4 @@ def test_standbys_give_no_result_of_their_own_and_the_switch_copies_no_state(tmp
         last.stop()
         wait_until(lambda: ask(standbys[0], "read new") == ["new"], "the new code is active")
         assert [ask(host, "keyed set") for host in standbys] == [NAMES] * 2
-        assert "is sending its snapshot" not in cluster.logs()
+        assert "sends the snapshot" not in cluster.logs()
