@@ -31,7 +31,7 @@ RULES = {
     "reason_codes": "",
     "user_code": "util.written errors util.patches util.system",
     "user_code.tracer": "config_values user_code util.breakpoints util.patches",
-    "source_check": "errors machine_extras user_code util.decorators util.fields util.written",
+    "source_check": "errors interfaces machine_extras user_code util.decorators util.fields util.written",
     "machine_extras": "user_code",
     "core": "",
     "interfaces": "seams",
@@ -97,6 +97,7 @@ RULES = {
     "admin.operations.entries": "core features machine_extras sessions util.masking",
     "admin.operations.watching": "frontend util.presence",
     "server": "admin call_signatures config config_values core.quorum deploy errors features frontend interfaces "
+    "source_check.undeclared "
     "machine_extras net node reason_codes storage user_code.ownership util",
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
     "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code "
