@@ -621,11 +621,12 @@ def test_a_migration_that_has_run_may_stay_and_may_return(version):
     assert restored(version(3, 1), log).replica.class_refusal == ""
 
 
-def test_a_migration_for_old_backups_may_arrive_with_its_version(version):
-    log = deployed(version(3, 1), deployed(version(2), stored_by(version(1))))
-    assert log.replica.version_in_force == 3
-    assert restored(version(3, 1), log).replica.class_refusal == ""
-    assert "from_2 would never run" in restored(version(3, 1, 2), log).replica.class_refusal
+def test_a_bypassed_migration_needs_one_from_the_active_version(version):
+    log = deployed(version(2), stored_by(version(1)))
+    assert "Add a migration from version 2" in restored(version(3, 1), log).replica.class_refusal
+    log = deployed(version(3, 1, 2), log)
+    assert (log.replica.class_refusal, log.migrate()) == ("", "")
+    assert restored(version(3, 1, 2), log).replica.class_refusal == ""
 
 
 def test_data_that_began_with_this_version_accepts_a_migration_for_old_backups(version):

@@ -23,6 +23,7 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Identity
+from txraft.user_code.fingerprint import is_among
 
 LEADERLESS_S = 5.0
 """
@@ -36,6 +37,7 @@ class FitCheck:
     Stops this server with `WrongVersion` if its class doesn't fit the replicated data, and logs lesser problems.
 
     :ivar earlier_fingerprints: returns those of the code that this server's files show to have been active.
+    :ivar is_restore: see `start`.
     """
 
     _log = Logger()
@@ -46,7 +48,7 @@ class FitCheck:
         self._upgrades = upgrades
         self._extras = state.extras
         self._leaderless_s = 0.0
-        self._has_warned = self._is_restore = False
+        self._has_warned = self.is_restore = False
         self._judged_origin: int | None = None
         self._judged_versions: dict[str, int] = {}
 
@@ -54,7 +56,7 @@ class FitCheck:
         """Note whether this server starts from a restored backup, to which no command has been added yet."""
         # A restore drops the log's checksums, and each later snapshot has them again.
         is_untouched = not (raft.log.has_commands() or raft.log.checksum(raft.log.base_index))
-        self._is_restore = is_untouched and is_restored_to(identity.cluster_id, identity.incarnation)
+        self.is_restore = is_untouched and is_restored_to(identity.cluster_id, identity.incarnation)
 
     @property
     def _refusal(self) -> str:
@@ -88,13 +90,13 @@ class FitCheck:
         is_active = not state.has_inactive_code
         # A snapshot of the active code may bring records that this server's own state didn't have.
         if self._judged_origin != state.origin or (is_active and self._judged_versions != versions):
-            self._extras.require_sound_edit(is_active, self._is_restore, not (is_active or self._was_active()))
+            self._extras.require_sound_edit(is_active, self.is_restore, not (is_active or self._was_active()))
             self._judged_origin, self._judged_versions = state.origin, versions
 
     def _was_active(self) -> bool:
         """Return whether this server's source has been active, even if with different libraries or data files."""
         code, known = self._state.code, [each.fingerprint for each in self._state.activations]
-        return code is None or any(map(code.has_fingerprint, [*known, *self.earlier_fingerprints()]))
+        return code is None or is_among(code, [*known, *self.earlier_fingerprints()])
 
     def tick(self, raft: Raft, tick_s: float) -> None:
         """

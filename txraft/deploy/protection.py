@@ -87,6 +87,7 @@ class Protection(Extension):
     def start(self, raft: Raft, served_index: int | None) -> None:
         self._state.extras.check_variables()
         self.deployments.start(raft, served_index)
+        self.migrations.start(raft, self.deployments.fit_check.is_restore)
         if not self.replicas.timed.is_found:
             self.timed_start.warn_of_stub()
 
@@ -157,7 +158,7 @@ class Protection(Extension):
         return self.replicas.holds_state or (deployments.hand_over.state is not _RUNNING and deployments.holds_state)
 
     def is_converting_state(self) -> bool:
-        return self.migrations.is_running
+        return self.migrations.is_running or self.migrations.is_overdue
 
     def refusal(self, raft: Raft) -> Refusal:
         return self.reporter.refusal(raft)

@@ -21,6 +21,7 @@ import ast
 import functools
 import hashlib
 import importlib.util
+import re
 import typing
 from collections.abc import Iterable, Iterator, Sequence
 from importlib.machinery import ModuleSpec
@@ -52,6 +53,7 @@ one with the new content. The source archive has only the new content, so a repl
 """
 
 _DIGITS = 12
+_MIGRATED_FROM = re.compile(rb"(?m)^[ \t]+migrated_from\b[^=\n]*= *\d+")
 _source_hashes: dict[bytes, list[str]] = {}
 """The cache of `hash_of_source`: maps source text to two hashes, the regular one and that for `Code.alias`."""
 _archived: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
@@ -168,6 +170,14 @@ def archived_code(recipe: Recipe, modules: Iterable[Module]) -> Code:
     roots = [by_name[name].spec for name in recipe.roots]
     code = _ArchivedProject(roots[0], recipe, by_name).code(recipe.title, roots)
     return with_libraries(code, recipe.engines) if recipe.engines else code
+
+
+def is_among(code: Code, fingerprints: Sequence[str]) -> bool:
+    """Return whether some code has one of these fingerprints, or would have without its `migrated_from` lines."""
+    if any(map(code.has_fingerprint, fingerprints)):
+        return True
+    files = [attrs.evolve(each, data=_MIGRATED_FROM.sub(b"", each.data)) for each in code.files]
+    return files != [*code.files] and any(map(archived_code(code.recipe, files).has_fingerprint, fingerprints))
 
 
 def use_archive(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:

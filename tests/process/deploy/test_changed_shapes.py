@@ -141,19 +141,17 @@ def test_a_random_default_is_refused_only_while_its_field_is_new(tmp_path, stack
     assert check_config(first, random)[0] == 0
 
 
-def test_a_migration_that_will_not_run_is_named(tmp_path, stack, load):
+def test_a_migration_that_would_not_run_is_refused(tmp_path, stack, load):
     [server] = deploy(tmp_path, stack, 1, at(2, RECORDS), SETTINGS)
     shop = client(stack, load("shop_2", at(2, RECORDS)), [server])
     shop.order("tea")
     (server.directory / "bank_v1.py").write_text(RECORDS)
     new = f"import bank_v1\n{at(3, RECORDS)}\n    @migration\n    def from_1(self, old: bank_v1.Shop) -> None: ...\n"
-    warning = "Shop.from_1 won't run: it reads version 1, but the data has version 2"
     status, said = check_config(server, new)
-    assert (status, warning in said) == (0, True)
-    roll([server], new)
-    server.wait_for(warning)
+    assert (status, "Add a migration from version 2" in said) == (1, True)
+    (server.directory / "bank_v2.py").write_text(at(2, RECORDS))
+    roll([server], f"import bank_v2\n{new}    @migration\n    def from_2(self, old: bank_v2.Shop) -> None: pass\n")
     wait_until(lambda: shop.active() == 3, "version 3 is active")
-    assert "won't run" not in check_config(server, new)[1]
 
 
 def test_clients_and_workers_never_mix_up_a_renumbered_enum(tmp_path, stack, load):

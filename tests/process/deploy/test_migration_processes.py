@@ -22,7 +22,7 @@ NEW = pathlib.Path(bank.__file__).read_text().replace("from tests.support.migrat
 METHOD = "    def from_version_1(self, old: bank_v1.Bank) -> None:\n"
 RAISING = NEW.replace(METHOD, METHOD + "        old.balances.pop('ann'), old.balances['cleo']\n")
 MIGRATION = NEW[NEW.index("    @migration") : NEW.index("    @command")]
-ALONE = NEW.replace(MIGRATION, "").replace("import bank_v1\n", "").replace(" migration,", "")
+ALONE = NEW.replace(MIGRATION, "    migrated_from = 1\n\n").replace("import bank_v1\n", "").replace(" migration,", "")
 # On a busy host, shorter timeouts cause so many elections that the cluster isn't "Healthy".
 SETTINGS = "state_machine=bank:Bank", "min_election_timeout=1000", "max_election_timeout=2000"
 HOUR = timedelta(hours=1)

@@ -10,7 +10,7 @@ from txraft.errors import WrongVersion
 from txraft.typed.model.machine import Machine
 from txraft.typed.replica.chunks import Head, heads
 from txraft.typed.versions.migration import lineage_of
-from txraft.typed.versions.migration_entries import changes_of_version, require_log_fit
+from txraft.typed.versions.migration_entries import Begin, changes_of_version, require_log_fit
 from txraft.typed.versions.schemas import ActiveVersion, Schema, Upgrade, follow
 from txraft.typed.versions.stored_values import require_no_late_migration
 
@@ -77,6 +77,13 @@ def last_active(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> 
         parts = {path: each for path, each in schemas.items() if path}
         active = follow(active, schemas[""], cause.level if isinstance(cause, Upgrade) else 0, parts)
     return active
+
+
+def has_migrated(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> bool:
+    """Return whether a migration has switched the class by the end of the log. See `require_fit` for the parameters."""
+    head = _head_in(first_chunk)
+    changes = changes_of_version(head.in_force.schemas if head.in_force else {}, head.switches, log)
+    return bool(head.switches.index) or any(isinstance(cause, Begin) for _, cause in changes)
 
 
 def _head_in(first_chunk: bytes | None) -> Head:

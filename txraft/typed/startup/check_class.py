@@ -18,7 +18,7 @@ from txraft.storage.files import Syncs
 from txraft.storage.peeking import Peeked
 from txraft.storage.stopped import ReadOnlyFiles
 from txraft.typed.model.stores import fingerprinted
-from txraft.typed.replica.offline_checks import active_schemas, active_version, last_active, require_fit
+from txraft.typed.replica.offline_checks import active_schemas, active_version, has_migrated, last_active, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.atomicity import losses_in, require_fitting_rule
 from txraft.typed.versions.edits import (
@@ -32,8 +32,13 @@ from txraft.typed.versions.edits import (
 )
 from txraft.typed.versions.migration import Lineage, lineage_of, title_of, version_of
 from txraft.typed.versions.schemas import Schema, changed_queries
-from txraft.typed.versions.stored_values import MAX_PROBLEMS, require_same_meaning, warnings_on_stored_values
-from txraft.user_code.fingerprint import Code
+from txraft.typed.versions.stored_values import (
+    MAX_PROBLEMS,
+    require_known_migrations,
+    require_same_meaning,
+    warnings_on_stored_values,
+)
+from txraft.user_code.fingerprint import Code, is_among
 from txraft.user_code.syntax import prune, tree_of
 
 Load = Callable[[], AbstractContextManager[Any]]
@@ -79,8 +84,11 @@ def check_class(
             require_same_meaning(lineage_of(machine), schemas)
         if schemas and not (data.is_backup or wrong_copy):
             require_sound_edit(lineage_of(machine), schemas, is_active)
+        if last is not None and not data.is_backup:
+            was_migrated = has_migrated(data.first_chunk, data.entries(EntryKind.COMMAND))
+            require_known_migrations(lineage_of(machine), last, was_migrated)
         if last is not None:
-            is_edit = bool(code and active and not any(map(code.has_fingerprint, [active.fingerprint, *earlier])))
+            is_edit = bool(code and active and not is_among(code, [active.fingerprint, *earlier]))
             require_fitting_rule(machine, last, data.is_backup, is_edit)
         if schemas and not (is_active or wrong_copy):
             on_objects = _check_objects(lineage_of(machine), schemas, data.is_backup, load)

@@ -19,13 +19,13 @@ from txraft.typed.lint.new_fields import require_equal_defaults
 from txraft.typed.replica.offline_checks import active_schemas, require_fit
 from txraft.typed.startup.check_class import edited_migrations
 from txraft.typed.versions.advice import UnfitClass
-from txraft.typed.versions.migration import lineage_of, require_no_stripped_migration, skipped_migrations
+from txraft.typed.versions.migration import lineage_of, require_no_stripped_migration
 from txraft.typed.versions.schemas import Schema
 
 
 def check_new_version(machine: Any, config: Config) -> list[str]:
     """
-    Return a warning for each migration that won't run, and check a class whose version is higher than the active one.
+    Return a warning for each edited migration, and check a class whose version is higher than the active one.
 
     :raises ConfigError: the servers would give a new field different values, or the data needs a missing migration.
     """
@@ -42,7 +42,7 @@ def check_new_version(machine: Any, config: Config) -> list[str]:
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
         raise ConfigError(f"the class doesn't fit the data in {config.data_dir}: {error}", where) from None
-    return [*skipped_migrations(running, active[""].version)]
+    return []
 
 
 def update_advice(error: WrongVersion, machine: Any, config: Config) -> None:
