@@ -29,7 +29,9 @@ def shop(project):
         if old:
             files, top = {"shop_old.py": SOURCE.format(version=old, line="", part="")}, "import shop_old\n"
             line += "\n    @migration\n    def convert(self, old: shop_old.Shop) -> None: pass"
-        return project.load("shop:Shop", files | {"shop.py": top + SOURCE.format(version=version, line=line, part=part)})
+        return project.load(
+            "shop:Shop", files | {"shop.py": top + SOURCE.format(version=version, line=line, part=part)}
+        )
 
     return load
 

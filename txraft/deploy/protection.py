@@ -25,7 +25,7 @@ from txraft.deploy.switch.migrations import Migrations
 from txraft.deploy.switch.stopping import Stopping
 from txraft.deploy.timed_snapshots import TimedSnapshotGate
 from txraft.deploy.tracked_state import TrackedState
-from txraft.errors import Refusal, Stopped
+from txraft.errors import Quarantined, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
 from txraft.node.extension import Extension
 from txraft.node.forking import IForker
@@ -159,6 +159,9 @@ class Protection(Extension):
 
     def is_converting_state(self) -> bool:
         return self.migrations.is_running or self.migrations.is_overdue
+
+    def conversion_refusal(self) -> Quarantined | None:
+        return self.migrations.refusal
 
     def refusal(self, raft: Raft) -> Refusal:
         return self.reporter.refusal(raft)

@@ -80,6 +80,10 @@ class Extension:
         """Return True while the cluster converts the state to a new version. The leader then appends no commands."""
         return False
 
+    def conversion_refusal(self) -> Quarantined | None:
+        """Return the error for commands while `is_converting_state` lasts until an operator acts; else None."""
+        return None
+
     def refusal(self, raft: Raft) -> Refusal:
         """Return the error for clients while `LocalServer.refuses_clients` is set."""
         return Quarantined(None)

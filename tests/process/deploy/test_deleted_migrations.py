@@ -34,7 +34,7 @@ FAULTY = CENTS.replace("100 * old.total", "str(old.total)")
 
 
 def deposit(server, amount):
-    return server.raftctl("call", "deposit", str(amount), "--timeout", "3").stdout.strip()
+    return server.raftctl("call", "deposit", str(amount)).stdout.strip()
 
 
 def restore(server, source, *options):
@@ -98,12 +98,12 @@ def test_a_restore_tries_the_migration_first(server):
 
 
 @pytest.mark.parametrize(("source", "total"), [(CENTS, "501"), (DOLLARS, "6")], ids=["corrected", "old"])
-def test_commands_wait_while_the_migration_of_a_restored_server_fails(server, source, total):
+def test_commands_are_refused_while_the_migration_of_a_restored_server_fails(server, source, total):
     restore_unchecked(server, FAULTY)
     for _ in range(2):
         server.start()
-        wait_until(lambda: "Commands wait, since the restored state" in server.health(), "the migration has failed")
-        assert deposit(server, 300) == ""
+        wait_until(lambda: "Commands are refused" in server.health(), "the migration has failed")
+        assert "restored backup has failed" in server.raftctl("call", "deposit", "300").stderr
         server.kill()
     server.start(source)
     server.wait_until_ready()
@@ -113,7 +113,7 @@ def test_commands_wait_while_the_migration_of_a_restored_server_fails(server, so
 def test_a_later_migration_of_a_restored_cluster_does_not_hold_commands(server):
     restore_unchecked(server, FAULTY)
     server.start()
-    server.wait_for("Commands wait, since")
+    server.wait_for("Commands are refused")
     stop(server)
     server.start(DOLLARS)
     server.wait_until_ready()
