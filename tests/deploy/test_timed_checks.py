@@ -342,7 +342,7 @@ def restart_without_restore(world, is_restorable=lambda chunks: False):
         Witness.restore(witness, chunks)
 
     witness.restore, witness.snapshot_way = restore, SnapshotWay.INCREMENTAL
-    world.node("s1").timed_start.build = lambda: witness
+    world.node("s1").timed_start.allow_skipping()
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import math
 from typing import Any
 
@@ -11,7 +12,6 @@ from twisted.internet.defer import Deferred
 
 from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
-from txraft.config_values import build_with
 from txraft.deploy.replay.control_run import setup_of
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive import archives
@@ -32,7 +32,7 @@ def set_up_source_archives(
 ) -> tuple[list[Service], ...]:
     """Set up the node's source archives. Return two lists: the services to start before the node, and after it."""
     node.deployments.is_wanted = wants_protection(plan.plugin, machine)
-    node.timed_start.build = lambda: build_with(plan.plugin, plan.config.machine_options)
+    node.timed_start.allow_skipping(glob.glob("*", root_dir=plan.config.snapshot_dir))
     describe = call_in if extras_of(machine).running_class is not None else lambda kind, data: None
     if not (codes := codes_of(plan.plugin, machine)):
         # Create the service even without code to archive. If this version of the plugin is no longer protected, the

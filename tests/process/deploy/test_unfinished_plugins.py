@@ -57,6 +57,11 @@ def crash(cluster, release=None):
         host.start(release)
 
 
+def restart_as_systemd_does(host, release=None):
+    assert host.process.wait(DEADLINE_S) == 75 and "start this server again" in host.output
+    host.start(release)
+
+
 def snapshots_of(host, folder="snapshots"):
     return sorted(path.name for path in host.directory.rglob("*.snapshot") if path.parent.match(folder))
 
@@ -117,13 +122,15 @@ def test_the_log_stands_in_for_a_timed_snapshot_that_cannot_be_restored(running,
     await_timed_checks(cluster)
     taken = [snapshots_of(host) for host in cluster.hosts]
     crash(cluster)
+    for host in cluster.hosts if methods == HALF_A_RESTORE else ():
+        restart_as_systemd_does(host)
     assert cluster.outcome() == KEPT
     assert [snapshots_of(host, "before-replay-*") for host in cluster.hosts] == taken
     assert [host.output.count(WARNING) for host in cluster.hosts] == [1] * size
     if size == 1:
         await_a_check(cluster)
     cluster.rolling_restart(cluster.hosts[0].release)
-    assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
+    assert cluster.outcome() == KEPT and all(WARNING in each for each in cluster.logged_alarms())
     assert cluster.logs().count(WARNING) == size
 
 
@@ -136,11 +143,11 @@ def test_the_replay_begins_at_an_older_snapshot_that_can_be_restored(running):
     # A timed snapshot may already have followed.
     regular = snapshots_of(host)[0]
     await_timed_checks(cluster)
-    before = snapshots_of(host)
 
     crash(cluster)
+    restart_as_systemd_does(host)
     assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
-    assert snapshots_of(host) == before
+    assert snapshots_of(host) == [regular]
 
     host.start(release)
     assert (cluster.outcome(), snapshots_of(host)) == (KEPT, [regular])
@@ -183,28 +190,17 @@ def test_after_a_clean_stop_such_a_restore_gets_a_warning_and_its_correction_fin
     assert cluster.outcome() == KEPT
 
 
-def test_a_server_stops_if_a_failing_restore_has_filled_a_class_attribute(running):
-    shared = "del Book.__init__\nBook.orders = {}\n"
-    cluster = running(shop(shared + HALF_A_RESTORE))
-    [host] = cluster.hosts
+def test_a_class_attribute_that_a_failing_restore_has_filled_does_not_reach_the_replay(running):
+    cluster = running(shop("del Book.__init__\nBook.orders = {}\n" + HALF_A_RESTORE))
     await_timed_checks(cluster)
     crash(cluster)
-    assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
-    host.start(shop(shared))
+    restart_as_systemd_does(cluster.hosts[0])
     assert cluster.outcome() == KEPT
 
 
-OPAQUE_STATE = """
-import io
-TEXT = io.StringIO()
-Book.snapshot = lambda self: [(TEXT.getvalue() or json.dumps(self.orders)).encode()]
-Book.restore = lambda self, chunks: TEXT.write(b"".join(chunks).decode()) / 0
-"""
-
-
-def test_a_server_stops_if_a_failing_restore_has_filled_a_shared_object_of_c_code(running):
-    cluster = running(shop(OPAQUE_STATE))
-    [host] = cluster.hosts
+def test_a_restore_that_changes_the_state_before_it_raises_not_implemented_is_no_stub(running):
+    cluster = running(shop(HALF_A_RESTORE.replace("KeyError", "NotImplementedError")))
     await_timed_checks(cluster)
     crash(cluster)
-    assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
+    restart_as_systemd_does(cluster.hosts[0])
+    assert cluster.outcome() == KEPT

@@ -5,30 +5,33 @@ A timed snapshot only shortens the replay, so starting from it must never be wor
 often the first snapshot of a new plugin, whose `snapshot` or `restore` may still be a stub. In that case the server
 starts from an older snapshot, or from entry 1, provided that the log reaches back far enough.
 
-A start restores into the real state machine, since a trial on a second one would double every startup time. After a
-failure, that object is reset in place, because the node and the plugin's service already hold it.
+A start restores into the real state machine, since a trial on a second one would double every startup time. A failure
+may leave that machine, its globals and its files half-restored, so the server sets the snapshot aside and exits, and a
+new process replays the log. It continues only after a stub that has changed nothing.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from twisted.logger import Logger
 
 from txraft.core.raft import Raft
+from txraft.deploy.replay.control_run import setup_of
 from txraft.deploy.replicas.confirmation import checks_from
 from txraft.deploy.replicas.timed_checks import is_timed_check
-from txraft.deploy.replicas.untouched import InitialState
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.tracked_state import TrackedState
-from txraft.errors import MachineError
-from txraft.interfaces import IPreparedRestore, IStateMachine
+from txraft.errors import FatalError, MachineError
+from txraft.interfaces import IPreparedRestore
 from txraft.node.local_server import LocalServer
-from txraft.node.machine.state import Restoring, prepare, read_snapshot
+from txraft.node.machine.state import Restoring, chunks_of, prepare, read_snapshot
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.active_code import Activate
@@ -36,18 +39,21 @@ from txraft.sessions.active_code import Activate
 _log = Logger()
 
 
+class RestartNeeded(FatalError):
+    """A timed snapshot couldn't be restored, and has been set aside. A new process will replay the log instead."""
+
+
 class TimedStart:
     """
     Restores the state at startup, and falls back to an older snapshot or the log if a plugin's `snapshot` or `restore`
     doesn't work yet. Skipped snapshots are withdrawn from the snapshot store.
 
-    :ivar build: returns a new machine. Set it before the server starts. None: no snapshot is skipped.
-    :ivar cannot_restore: whether a snapshot was skipped at startup because `restore` failed.
+    :ivar cannot_restore: whether a snapshot was skipped because this code's `restore` failed.
     :ivar skipped_index: the last entry of the newest snapshot that was skipped; 0 if none was.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
-        self.build: Callable[[], IStateMachine] | None = None
+        self._may_skip = False
         self.skipped_index = 0
         self.cannot_restore = False
         self._server = server
@@ -57,12 +63,29 @@ class TimedStart:
         self._skipped: list[tuple[Snapshot, MachineError | None]] = []
         """The skipped snapshots, newest first. Each comes with the error from `restore`, or None if it was empty."""
 
+    def allow_skipping(self, names: Iterable[str] = ()) -> None:
+        """
+        Let the server skip timed snapshots. Call this before it starts.
+
+        :param names: the contents of the snapshot directory, which show whether this code has caused a `RestartNeeded`.
+        """
+        self._may_skip = True
+        for name in names:
+            if found := re.fullmatch(rf"before-replay-(\d+){re.escape(self._code_suffix)}", name):
+                self.cannot_restore = True
+                self.skipped_index = max(self.skipped_index, int(found[1]))
+
+    @property
+    def _code_suffix(self) -> str:
+        return f"-{self._state.code.fingerprint if self._state.code else 'code'}"
+
     async def restore(self, raft: Raft, newest: Snapshot) -> None:
         """
         Restore the newest usable snapshot, or keep the initial state for a replay from entry 1. Skipped snapshots are
         withdrawn from the store only after that has succeeded.
 
         :raises MachineError: `restore` has raised, and the snapshot can't be skipped in favour of replaying the log.
+        :raises RestartNeeded: `restore` has raised, and only a new process can replay the log.
         """
         snapshot: Snapshot | None = newest
         try:
@@ -133,32 +156,41 @@ class TimedStart:
             return False
         if not self._is_starting(raft):
             return True
-        untouched = InitialState(self._state.machine, self._state.code.modules if self._state.code else ())
-        restoring.restore = partial(_restore_watched, self._state, untouched)
+        modules = self._state.code.modules if self._state.code else ()
+        setup = setup_of(self._state.machine, modules)
+        restoring.restore = partial(_restore_watched, self._state)
         raft.rewind(index)
         try:
             self._keeper.become(restoring.finish)
         except MachineError as error:
             cause = error.__cause__
-            untouched.record_changes()
-            can_skip = await self._can_skip(raft, snapshot)
-            if isinstance(cause, _Ignored):
-                can_skip = can_skip and cause.is_untouched
-            elif can_skip and await self._has_own_code(raft, snapshot, restoring) and self._is_starting(raft):
-                can_skip = self.build is not None and self._state.run(untouched.reset_machine, self.build, cause)
-                if can_skip and any(restoring.chunks) and not isinstance(cause, NotImplementedError):
-                    # If the new machine already has the snapshot's state, it may share state with the old one through C
-                    # code or a file.
-                    can_skip = not self._state.run(untouched.has_state, restoring.chunks)
-            else:
-                can_skip = False
+            is_stub = cause.is_untouched if isinstance(cause, _Ignored) else isinstance(cause, NotImplementedError)
+            can_continue = is_stub and setup == setup_of(self._state.machine, modules)
+            can_skip = await self._can_skip(raft, snapshot) and (
+                isinstance(cause, _Ignored) or await self._has_own_code(raft, snapshot, restoring)
+            )
             if not self._is_starting(raft):
                 return True
             if not can_skip:
                 raise
+            if not can_continue:
+                raise await self._prepare_restart(snapshot, error) from cause
             self._skipped.append((snapshot, error))
             return False
         return True
+
+    async def _prepare_restart(self, snapshot: Snapshot, error: MachineError) -> RestartNeeded:
+        """Set `snapshot` aside, so that the next start doesn't fail on it. Return the error that ends this start."""
+        first_index = await self._first_index(snapshot)
+        for skipped, earlier_error in self._skipped:
+            await self._withdraw(skipped, earlier_error, first_index)
+        index = snapshot.meta.last_index
+        path = await self._store.withdraw(snapshot, f"before-replay-{index}{self._code_suffix}")
+        return RestartNeeded(
+            f"the state machine's `restore` has {_fault_in(error)} the snapshot at entry {index}. Nothing is lost: "
+            f"start this server again, and it replays the log from entry {first_index}. Correct `restore`, since a "
+            f"later start needs it. This code takes no timed snapshots until you delete {path}, where the snapshot is"
+        )
 
     async def _older(self, snapshot: Snapshot) -> Snapshot | None:
         """Return the newest intact snapshot before this one, or None."""
@@ -174,7 +206,7 @@ class TimedStart:
         return older.meta.last_index + 1 if older is not None else 1
 
     async def _can_skip(self, raft: Raft, snapshot: Snapshot) -> bool:
-        return self.build is not None and await self._first_index(snapshot) >= raft.log.first_index
+        return self._may_skip and await self._first_index(snapshot) >= raft.log.first_index
 
     async def _has_own_code(self, raft: Raft, snapshot: Snapshot, restoring: Restoring) -> bool:
         """
@@ -204,7 +236,7 @@ class TimedStart:
             "the state machine's `restore` has {fault} the snapshot at entry {index}. Nothing is "
             "lost: this server replays the log from entry {first}, and takes no timed snapshots until its restart. "
             "Correct `restore`, since a later start needs it. Then delete {path}, where the snapshot is now",
-            fault="read no chunk of" if isinstance(error.__cause__, _Ignored) else f"raised {error.__cause__!r} for",
+            fault=_fault_in(error),
             index=index,
             first=first_index,
             path=await self._store.withdraw(snapshot, f"before-replay-{index}"),
@@ -218,6 +250,10 @@ class _Ignored(Exception):
 
     def __init__(self, is_untouched: bool) -> None:
         self.is_untouched = is_untouched
+
+
+def _fault_in(error: MachineError) -> str:
+    return "read no chunk of" if isinstance(error.__cause__, _Ignored) else f"raised {error.__cause__!r} for"
 
 
 def _never_uses_argument(method: Callable[..., object]) -> bool:
@@ -235,12 +271,20 @@ def _never_uses_argument(method: Callable[..., object]) -> bool:
     return all(map(names.isdisjoint, used))
 
 
-def _restore_watched(state: TrackedState, untouched: InitialState, chunks: Sequence[bytes]) -> None:
+def _restore_watched(state: TrackedState, chunks: Sequence[bytes]) -> None:
     """Call the machine's `restore`, and raise `_Ignored` if that turns out to be a stub such as `pass`."""
-    state.machine.restore(chunks)
     if not _never_uses_argument(state.machine.restore) or not any(chunks):
+        state.machine.restore(chunks)
         return
-    is_untouched = untouched.looks_the_same()
+    before = state.run(_bytes_of, state.machine)
+    state.machine.restore(chunks)
     # Ignoring the chunks is legitimate for a machine that is stateless, or that keeps its state in its own file.
-    if not state.run(untouched.has_state, chunks):
-        raise _Ignored(is_untouched)
+    if (after := state.run(_bytes_of, state.machine)) != b"".join(chunks):
+        raise _Ignored(is_untouched=after == before)
+
+
+def _bytes_of(machine: object) -> bytes | None:
+    # `snapshot` may raise anything for an empty state.
+    with suppress(Exception):
+        return b"".join(map(bytes, chunks_of(machine)))
+    return None
