@@ -456,9 +456,6 @@ def test_one_refusal_lists_each_finding() -> None:
     ]
 
 
-def test_a_field_without_a_type_gets_a_warning() -> None:
-    assert subjects(TypedPlugin(Desk).doubts()) == [
-        "Ticket.done has no type, so it is not a field",
-        "Ticket.tags has no type, so it is not a field",
-    ]
+def test_a_shared_container_without_a_type_gets_a_warning() -> None:
+    assert subjects(TypedPlugin(Desk).doubts()) == ["Ticket.tags has no type, so it is not a field"]
     assert TypedPlugin(Careful).doubts() == TypedPlugin(Everything).doubts() == []
