@@ -12,13 +12,19 @@ stands still until it has caught up, and the queries' time stands still at the l
 
 The elapsed time since the last entry is only in the servers' memory. So a leader that stops cleanly appends it to the
 log, and a leader that has restarted without learning it from a peer takes it from the time of day (`Clocks.resume`).
+A pending deadline forbids that, so a server whose queries read the clocks then has the leader log the time.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from twisted.internet.defer import Deferred
+
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
+from txraft.errors import OutcomeUnknown, Refusal
 from txraft.machine_extras import MachineExtras
 from txraft.node.local_server import LocalServer
 
@@ -39,12 +45,22 @@ The longest that the queries' elapsed time stands still to wait for the cluster'
 A server that outlives a long outage of the others can be far ahead. Every new deadline would look expired there.
 """
 
+MAX_UNLOGGED_MS = 1000
+"""While a deadline is pending, the time is logged once a query has seen this much more than the last entry has."""
+
 
 class Clocks:
-    """Provides the clocks of one server's queries, and carries the cluster's elapsed time across a restart."""
+    """
+    Provides the clocks of one server's queries, and carries the cluster's elapsed time across a restart.
 
-    def __init__(self, server: LocalServer, extras: MachineExtras) -> None:
-        self._server, self._extras = server, extras
+    :param propose: `RaftNode.propose_check_entry`.
+    """
+
+    def __init__(
+        self, server: LocalServer, extras: MachineExtras, propose: Callable[[bytes, bool], Deferred[object]]
+    ) -> None:
+        self._server, self._extras, self._propose = server, extras, propose
+        self._volatile_queries = self._considered_ms = 0
         self._floor_ms = 0
         self._seen_time_ms = self._seen_elapsed_ms = 0
         self._has_correct_base = False
@@ -54,13 +70,16 @@ class Clocks:
         raft = self._server.raft
         time_ms, elapsed_ms = present(raft, *(self._extras.clock_base or (0, 0)), self._floor_ms)
         if raft is not None and 0 < raft.elapsed_ms < self._seen_elapsed_ms - MAX_AHEAD_MS:
-            self._seen_elapsed_ms = 0
+            self._seen_elapsed_ms = self._considered_ms = 0
         self._seen_time_ms = max(self._seen_time_ms, time_ms)
         self._seen_elapsed_ms = max(self._seen_elapsed_ms, elapsed_ms)
         return self._seen_time_ms, self._seen_elapsed_ms
 
     def tick(self, raft: Raft) -> None:
         """Keep the queries' clocks running while entries stay uncommitted, and correct them after a pause."""
+        if self._volatile_queries != self._extras.txraft_volatile_queries:
+            self._volatile_queries = self._extras.txraft_volatile_queries
+            self._log_seen_time(raft)
         if self._floor_ms or raft.commit_index < raft.log.last_index:
             self._floor_ms = advance_floor(raft, self._floor_ms)
         if not isinstance(raft.role, Leader) or raft.holds.time or not raft.elapsed_ms:
@@ -97,6 +116,14 @@ class Clocks:
             # With changed code, a pending timer may be due at this entry. The stop saves a no-op, so it isn't replayed.
             raft.role.append_time(EntryKind.NOOP if self._extras.has_timer else EntryKind.CHECK)
             self._server.arm_flush()
+
+    def _log_seen_time(self, raft: Raft) -> None:
+        """Have the leader append an entry if a crash of all servers would lose time that a query has seen."""
+        # A watch runs again after each entry, but sees almost that entry's time, so it causes no further entry.
+        if self._seen_elapsed_ms >= max(raft.log.last_elapsed_ms, self._considered_ms) + MAX_UNLOGGED_MS:
+            self._considered_ms = self._seen_elapsed_ms
+            if self._extras.has_deadlines():
+                self._propose(b"", True).addErrback(lambda failure: failure.trap(Refusal, OutcomeUnknown))
 
     def _correct_base(self, leader: Leader) -> bool:
         """
