@@ -233,12 +233,14 @@ class CallTable:
         seen: bytes = b"",
         max_age_ms: int = 0,
         timeout_s: float | None = None,
+        name: str = "",
     ) -> int:
         """
         Start a `COMMAND`, `QUERY` or `WATCH`, and return its id. See `ClientProtocol.command`, `query` and `watch`.
 
         :param max_age_ms: if not 0, the connected server answers the query from its own state. A client that makes only
             such calls stays with its current server until that server refuses a call.
+        :param name: the method's full name, which saves decoding it from `body`.
         """
         call_id = next(self._ids)
         timeout_s = timeout_s or self._timeout_s
@@ -246,8 +248,8 @@ class CallTable:
         if deadline - MAX_MARGIN_S < self._plan_at:
             self._plan_at = deadline - MAX_MARGIN_S
         call = self.by_id[call_id] = PendingCall(call_id, kind, body, deadline, seen, narrow, max_age_ms, timeout_s)
-        if self.in_flight.marks:
-            self._mark([call])
+        if (marks := self.in_flight.marks) and (mark := marks.get(name or name_of_call(body))):
+            call.body, call.mark = marked(body, mark), mark
         if not max_age_ms:
             self.needs_leader = True
         if self.why_closed:
@@ -557,6 +559,7 @@ class CallTable:
         """Choose each method's mark for this server, and apply it to the calls that are waiting to be sent."""
         in_flight, machine = self.in_flight, self.numbering.machine
         in_flight.moved, in_flight.active_marks = moved_methods(machine, welcome.meanings), welcome.marks
+        self.numbering.adopt(welcome.marks, in_flight.moved)
         # If a different class may answer, each method is suspect until a refusal has shown that nothing has moved.
         unsure = compared_methods(machine) if welcome.is_provisional else ()
         marks = {name: in_flight.marks.get(name, SUSPECT) for name in unsure} | dict.fromkeys(in_flight.moved, SUSPECT)

@@ -234,13 +234,13 @@ class Driver:
             method = method.function
         method = self.methods[method]
         request = encode_call(method, args, kwargs)
-        kind, narrowing, bound_ms = _call_traits(method, seen is not None)
+        kind, narrowing, bound_ms, name = _call_traits(method, seen is not None)
         if bound_ms and (own := self.own_reads) is not None:
-            outcome = own.outcome(marked(request, self.protocol.calls.numbering.mark_of(request)), bound_ms)
+            outcome = own.outcome(marked(request, self.protocol.calls.numbering.marks.get(name, 0)), bound_ms)
             if outcome:
                 return self._answer(on_outcome, outcome, own.must_yield)
         now = self.seconds()
-        call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, within_s)
+        call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, within_s, name)
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
             self._limit(call_id, timeout_s)
@@ -449,19 +449,20 @@ def begin(
         `ClientProtocol.watch`.
     :raises TypeError: the method can't be called like this.
     """
-    kind, narrowing, bound_ms = _call_traits(method, seen is not None)
-    return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, timeout_s)
+    kind, narrowing, bound_ms, name = _call_traits(method, seen is not None)
+    return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, timeout_s, name)
 
 
 @cache
-def _call_traits(method: Callable[..., Any], is_watched: bool) -> tuple[int, Narrow, int]:
-    """Return the kind of a method's calls, their `Narrow` function, and their maximum age in ms (0 unless stale)."""
+def _call_traits(method: Callable[..., Any], is_watched: bool) -> tuple[int, Narrow, int, str]:
+    """Return the kind of a method's calls, their `Narrow`, their maximum age in ms (0 unless stale), and their name."""
     kind = COMMAND if signature_of(method).is_command else QUERY
     if is_watched:
         require_not_stale(method)
         if kind == COMMAND:
             raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
-    return WATCH if is_watched else kind, partial(narrow, method), max_age_ms(method)
+    name = next(iter(signature_of(method).calls.values()))[0].__name__
+    return WATCH if is_watched else kind, partial(narrow, method), max_age_ms(method), name
 
 
 def result_of(method: Callable[..., Any], outcome: bytes | Exception) -> Any:

@@ -6,6 +6,7 @@ from math import inf
 from time import monotonic
 
 from txraft.frontend import ANYBODY, User
+from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.ports import Authenticator
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
@@ -31,6 +32,7 @@ class OwnReads:
 
     def __init__(self, node: RaftNode, login: tuple[str, str]) -> None:
         self._node = node
+        self._switching = extras_of(node.machine).switching
         self._name, self._password = login
         # The user record against which the password was verified, and the one against which it was last checked.
         self._user: User | None = None
@@ -47,6 +49,8 @@ class OwnReads:
         """Return the outcome of a stale query, or None if the query has to go through the client."""
         if not self._may_read(self._node.logins) or self._is_time_slice_used():
             return None
+        if self._switching is not None and self._switching.is_old:
+            return None  # Only the client compares the program's types with those of the class before its migration.
         outcome = self._node.stale_reads.answer(request, max_age_ms)
         # A slow query returns `Unfinished`, and so goes through the client.
         if type(outcome) is bytes and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:

@@ -16,7 +16,9 @@ Marks don't cover an edit without a migration. So a server's `Welcome` also has 
 The `Welcome` doesn't decide, because it may be outdated, or come from a standby. The refusal of the call does: it has
 the meanings of the class that would have run it. The client then either raises `UpgradePending` or resends the call.
 
-The same happens if a field of a result's record was renamed, since the client would read its own field's default.
+The same happens if a field of a result's record was renamed, since the client would read its own field's default. A
+migration marks these methods too, because a connected client's `Welcome` predates the switch. Such a mark is the
+negated version. The meanings show every rename, so any client in which nothing has moved may adopt a negative mark.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ import inspect
 import re
 import typing
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any
 
 import msgspec
@@ -50,7 +52,7 @@ SUSPECT = -1
 _RESULT = "="
 """Prefixes a method's name where `encode_meanings` describes its result's records. A client of 0.14 skips those."""
 
-_CHECKSUM = re.compile(rb"(/\d+/)([0-9a-f]{8})")
+_CHECKSUM = re.compile(rb"/\d+/[0-9a-f]{8}")
 
 
 def marked(call: bytes, mark: int) -> bytes:
@@ -60,10 +62,14 @@ def marked(call: bytes, mark: int) -> bytes:
     A mark is the version that last renumbered an enum used by the method. The operation is an XOR, so repeating it
     removes the mark. A mark of 0 changes nothing.
     """
-    if not mark:
+    if not mark or (found := _CHECKSUM.search(call)) is None:
         return call
-    mask = zlib.crc32(b"%d" % mark)
-    return _CHECKSUM.sub(lambda found: b"%s%08x" % (found[1], int(found[2], 16) ^ mask), call, count=1)
+    return call.replace(found[0], _marked_checksum(found[0], mark), 1)
+
+
+@functools.lru_cache(1024)
+def _marked_checksum(text: bytes, mark: int) -> bytes:
+    return b"%s%08x" % (text[:-8], int(text[-8:], 16) ^ zlib.crc32(b"%d" % mark))
 
 
 def renumbered(old: Any, new: Any) -> list[str]:
@@ -76,6 +82,11 @@ def renumbered(old: Any, new: Any) -> list[str]:
     before, after, moved = layout_of(old).methods, layout_of(new).methods, _moves(new, encode_meanings(old))
     shared = [name for name in after if name in before]
     return [name for name in shared if name in moved or _differ(_enums_of(before[name]), _enums_of(after[name]))]
+
+
+def with_renamed_results(old: Any, new: Any) -> list[str]:
+    """Return the methods in whose results a record's field has a different name in the machine class `new`."""
+    return [*_renames(old, encode_meanings(new))]
 
 
 def _classes_of(method: Callable[..., Any]) -> list[type]:
@@ -166,12 +177,15 @@ def moved_methods(machine: Any, encoded: bytes) -> dict[str, str]:
 
     :param encoded: `encode_meanings` of the servers' class. If it is empty, as from release 0.13, nothing has moved.
     """
-    renamed = {
+    return _renames(machine, encoded) | _moves(machine, encoded)
+
+
+def _renames(machine: Any, encoded: bytes) -> dict[str, str]:
+    return {
         method: f"the servers return `{theirs}`, but this client's class has `{own}`"
         for method, fields in _result_fields(machine).items()
         for own, theirs in renamed_fields(fields, _decode_meanings(encoded).get(_RESULT + method, {}))
     }
-    return renamed | _moves(machine, encoded)
 
 
 def _moves(machine: Any, encoded: bytes) -> dict[str, str]:
@@ -235,6 +249,11 @@ class Numbering:
     def mark_of(self, call: bytes) -> int:
         """Return the mark that `call` must carry: the version that last renumbered a type of its method, or 0."""
         return self.marks.get(name_of_call(call), 0) if self.marks else 0
+
+    def adopt(self, marks: Mapping[str, int], moved: Container[str]) -> None:
+        """Adopt the negative marks of a `Welcome`, except for `moved` methods, so that no call is refused first."""
+        if new := {name: mark for name, mark in marks.items() if mark < 0 and name not in moved}:
+            self.marks = {**self.marks, **new}
 
     def learn(self, call: bytes, version: int, marks: Mapping[str, int], meanings: bytes) -> bool:
         """
