@@ -13,12 +13,14 @@ from msgspec import inspect as kinds
 
 from txraft.core.log import EntryKind
 from txraft.sessions.table import SessionPack, decode_entry
+from txraft.typed.calls.methods import TAG, signature_of, unwrap
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
-from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import read_call, show_call, show_pack
 from txraft.typed.json.json_forms import DICTS, RECORDS, alternatives, is_array
 from txraft.typed.json.json_values import dumps, printable, readable
+from txraft.typed.model.parts import layout_of
+from txraft.typed.values.encoding import type_info
 from txraft.typed.versions.schemas import upgrades
 from txraft.typed.versions.scripts import script_in
 
@@ -64,13 +66,14 @@ class Spelling:
     Formats log entries for `raftctl log`. Decoding needs no class, so it also works for the calls of earlier versions.
 
     The active class is used only to find parameters and fields with names such as `password`, whose string values are
-    redacted.
+    redacted. If it doesn't accept a call, the call's parameter names are unknown, so all its strings are redacted.
     """
 
     def __init__(self, replica: Any) -> None:
-        self._methods = describe_machine(replica).methods
+        self._methods = layout_of(replica.running_class).methods
+        self._tags = frozenset(replica.active.calls if replica.active else ())
         self._known: dict[object, _Place] = {}
-        self._untyped = _Place.of([], self._known)
+        self._secret = _Place.of([("secret", None)], self._known)
         self._parameters: dict[str, list[_Place]] = {}
 
     def spell(self, command: bytes) -> list[str]:
@@ -97,14 +100,24 @@ class Spelling:
         return [f"activate version {upgrade.schema.version}"]
 
     def _call(self, call: bytes) -> str:
-        if (found := read_call(call.removeprefix(FROM_LEADER))) is None:
+        call = call.removeprefix(FROM_LEADER)
+        if (found := read_call(call)) is None:
             return f"a call of {len(call):,} bytes that can't be read"
         name, arguments = found
-        if name not in self._parameters:
-            parameters = self._methods[name].parameters if name in self._methods else ()
-            self._parameters[name] = [_Place.of([(each.name, each.kind)], self._known) for each in parameters]
-        places = itertools.chain(self._parameters[name], itertools.repeat(self._untyped))
+        if (tag := TAG.decode_exactly(unwrap(call) or call).tag) not in self._parameters:
+            self._parameters[tag] = self._places(tag)
+        places = itertools.chain(self._parameters[tag], itertools.repeat(self._secret))
         return f"{name}({readable(dumps([*map(_without_secrets, arguments, places)]))[1:-1]})"
+
+    def _places(self, tag: str) -> list[_Place]:
+        """Return the places of a call's arguments, or [] if the class has no method with that call's parameters."""
+        if (method := self._methods.get(tag.partition("/")[0])) is None:
+            return []
+        about = signature_of(method)
+        if tag not in self._tags and all(tag != kind.__struct_config__.tag for kind, _ in about.calls.values()):
+            return []
+        parameters = zip(about.names, about.types, strict=True)
+        return [_Place.of([(name, type_info(kind))], self._known) for name, kind in parameters]
 
 
 class _Place(dict[Any, "_Place"]):
