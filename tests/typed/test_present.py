@@ -275,12 +275,13 @@ def test_timers_see_the_last_entry_and_the_leaders_methods_see_the_present(look)
     else:
         replica.metrics() if look == "metrics" else operators.select(replica, "SELECT datetime('now')")
     replica.machine.wake_at()
+    assert [*replica.chunks()] == before
     world.run(1.5)
     of_entry = EPOCH + MS * replica.position[1], MS * replica.position[2]
     assert tokens.SEEN["wake_at"] == of_entry
     assert are_present([(true_time(world) - tokens.SEEN["plan"][0]) // MS], 1300)
     assert tokens.SEEN["plan"][1] - of_entry[1] == tokens.SEEN["plan"][0] - of_entry[0]
-    assert [*replica.chunks()] == before
+    assert ([*replica.chunks()] == before) == (look != "query"), "only a query causes an entry with the time"
 
 
 def test_an_operators_select_and_dry_run_see_what_the_real_run_will():
