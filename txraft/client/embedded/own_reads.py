@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from math import inf
 from time import monotonic
+from typing import Any
 
 from txraft.frontend import ANYBODY, User
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.ports import Authenticator
+from txraft.typed.calls.library_errors import for_caller
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 
 MAX_IN_A_ROW = 32
@@ -32,6 +34,7 @@ class OwnReads:
 
     def __init__(self, node: RaftNode, login: tuple[str, str]) -> None:
         self._node = node
+        self._machine: Any = node.machine
         self._switching = extras_of(node.machine).switching
         self._name, self._password = login
         # The user record against which the password was verified, and the one against which it was last checked.
@@ -55,7 +58,7 @@ class OwnReads:
         # A slow query returns `Unfinished`, and so goes through the client.
         if type(outcome) is bytes and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:
             self._answers += 1
-            return outcome
+            return outcome if outcome[:1] != b"!" else for_caller(outcome, self._machine.user_modules)
         return None
 
     def _is_time_slice_used(self) -> bool:

@@ -11,7 +11,7 @@ import functools
 import inspect
 import re
 import typing
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -78,6 +78,7 @@ class MethodInfo:
     :ivar older: the active version's encoded parameters, for `txraft.typed.calls.narrowing`. Empty if this server's
         class has the same parameters.
     :ivar mark: the version that last renumbered an enum of the method, or 0; see `txraft.typed.model.numbering`.
+    :ivar modules: `TypedStateMachine.user_modules`. None in a client, whose outcomes a port has already filtered.
     """
 
     name: str
@@ -89,6 +90,7 @@ class MethodInfo:
     function: Callable[..., Any]
     older: bytes = b""
     mark: int = 0
+    modules: Collection[str] | None = None
 
     @property
     def has_secrets(self) -> bool:
@@ -165,7 +167,8 @@ def _describe(replica: TypedStateMachine) -> MachineInfo:
             is_served = (active is None or name in active) and part.full(name) in replica.counts
             if is_served and not name.startswith(LEADER):
                 mark = version.marks.get(part.full(name), 0) if version else 0
-                methods[part.full(name)] = _method(part, name, active[name].parameters if active else None, mark)
+                method = _method(part, name, active[name].parameters if active else None, mark)
+                methods[part.full(name)] = attrs.evolve(method, modules=replica.user_modules)
     classes = {path: part.machine.__name__ for path, part in parts.items() if path}
     return MachineInfo(class_of(kind).__name__, own_doc(class_of(kind)), replica.version_in_force, methods, classes)
 
