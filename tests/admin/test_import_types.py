@@ -1,11 +1,13 @@
 """`raftctl import` refuses values that don't fit their column's type, and the SQL in its message converts them."""
 
 import contextlib
+import datetime as dt
 import pathlib
 import re
 import shutil
 import sqlite3
 import subprocess
+from typing import TypedDict
 
 import pytest
 
@@ -15,6 +17,8 @@ from txraft.admin.cli import raftctl
 from txraft.parts import Database
 from txraft.parts.database.column_types import Column
 from txraft.parts.database.engine import connect
+from txraft.parts.database.revision_rules import rules_of
+from txraft.parts.database.values import converted
 
 
 @pytest.fixture(autouse=True)
@@ -41,10 +45,10 @@ def statements(lines):
         ("BOOLEAN", [0, "1"]),
         ("DATE", ["2024-02-29", "0001-01-01", "9999-12-31", 0]),
         ("DATE", [2461369.5, "2461370"]),
-        ("DATETIME", [1795617000, "1795617000", 1795617000.5, 1795617000123, 0, -86400, 46351, 20261125]),
+        ("DATETIME", [1795617000, "1795617000", 1795617000.5, 253402300799, 0, -86400, 46351, 20261125]),
         ("DATETIME", ["2026-11-25 14:30:00", "2026-11-25 14:30:00.000000", "2026-11-25 14:30:00.123456+01:00", -1]),
         ("timestamp with time zone", ["2026-11-25T14:30:00Z", "2026-11-25 14:30:00+01", "2026-11-25T14:30"]),
-        ("TIME", ["14:30:00", "14:30", "14:30:00.000000", "14:30:00+01:00", "24:00:00"]),
+        ("TIME", ["14:30:00", "14:30", "14:30:00.000000", "14:30:00+01:00"]),
         ("DATE", [-3600]),
         ("TIME", [52200, 60000]),
         ("TIME", [0, 15, 7200]),
@@ -79,6 +83,16 @@ def test_values_that_fit_are_accepted(declared, values):
         ("DATETIME", {"46351.6041666667": "2026-11-25 14:30:00"}),
         ("DATETIME", {1795617000: "2026-11-25 14:30:00", -60: "1969-12-31 23:59:00", "2026-01-02": "2026-01-02"}),
         ("TIME", {"9:05": "09:05:00", "10:15": "10:15:00", "12:30 pm": "12:30:00", "1:02:03PM": "13:02:03"}),
+        ("DATETIME", {1795617000125: 1795617000.125, 0: 0}),
+        ("DATETIME", {1795617000125000: 1795617000.125}),
+        ("DATETIME", {"2026-12-31T24:00Z": "2027-01-01 00:00Z"}),
+        ("DATETIME", {"2016-12-31 23:59:60": "2016-12-31 23:59:59"}),
+        ("DATETIME", {2461370.25: "2026-11-25 18:00:00", 5373484.25: "9999-12-31 18:00:00"}),
+        ("DATE", {1795617000125: "2026-11-25"}),
+        ("TIME", {"24:00:00": "00:00:00"}),
+        ("TIME", {-1: None, 60: 60}),
+        ("TIME", {52200000: "14:30:00"}),
+        ("TIME", {52200: "14:30:00", "09:00:00": "09:00:00"}),
         ("TIME", {"2000-01-01 14:30:00": "14:30:00"}),
         ("REAL", {"9,50": "9.50", "1.200": "1200", "1.234,5": "1234.5", "7": "7"}),
         ("DECIMAL(9, 2)", {"$1,234.50": "1234.50", "-$5": "-5", "0.125": "0.125"}),
@@ -117,6 +131,8 @@ def test_an_ambiguous_value_gets_an_update_for_each_meaning(declared, value, mea
     [
         ("DATE", ["2026-02-30"]),
         ("DATE", ["0000-00-00"]),
+        ("DATE", ["0000-01-01"]),
+        ("DATETIME", ["2026-11-25 14:30:00+25:00"]),
         ("DATE", ["25/11/2026", "26/11/2026", "11/27/2026"]),
         ("DATE", ["25/11/2026", "26/11/26"]),
         ("DATE", [25112026]),
@@ -139,6 +155,47 @@ def test_an_ambiguous_value_gets_an_update_for_each_meaning(declared, value, mea
 def test_a_value_that_no_update_would_convert_correctly_is_named(declared, values):
     [line] = column_of(declared, values)[1].refusals()
     assert line.startswith(f"t.v: {values[-1]!r} ")
+
+
+def read(value, kind):
+    return converted([(1, value)], ("id", "v"), TypedDict("Row", {"v": kind | None}), rules_of(13), True)[0]["v"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "expected"),
+    [
+        (dt.datetime, 2461370.1041666665, "2026-11-25T14:30:00+00:00"),
+        (dt.datetime, 1795617000.5, "2026-11-25T14:30:00.500000+00:00"),
+        (dt.datetime, 0, "1970-01-01T00:00:00+00:00"),
+        (dt.datetime, "2026-11-25", "2026-11-25T00:00:00"),
+        (dt.datetime, "2026-11-25 14:30", "2026-11-25T14:30:00"),
+        (dt.datetime, "2026-11-25T14:30Z", "2026-11-25T14:30:00+00:00"),
+        (dt.datetime, "2026-11-25 14:30:07.25 -0130", "2026-11-25T14:30:07.250000-01:30"),
+        (dt.datetime, "2026-11-25 14:30:00+01", "2026-11-25T14:30:00+01:00"),
+        (dt.date, 2461369.5, "2026-11-25"),
+        (dt.date, 1795617000, "2026-11-25"),
+        (dt.date, -1, "1969-12-31"),
+        (dt.date, "2026-11-25", "2026-11-25"),
+        (dt.time, "14:30", "14:30:00"),
+        (dt.time, "14:30 +01", "14:30:00+01:00"),
+        (dt.time, 52200, "14:30:00"),
+    ],
+)
+def test_into_reads_each_accepted_time(kind, value, expected):
+    assert [*column_of(kind.__name__, [value])[1].refusals()] == []
+    assert read(value, kind).isoformat() == expected
+
+
+def test_only_numbers_in_their_range_are_julian_days():
+    assert [read(each, dt.datetime).year for each in (1721425, 1721426, 5373484, 5373485)] == [1970, 1, 9999, 1970]
+    assert read(2461370, dt.datetime | int) == 2461370
+
+
+def test_julian_days_beside_unix_times_get_an_update_for_each_meaning():
+    values = [2461370, 1795617000]
+    updates = statements(column_of("DATE", values)[1].refusals())
+    results = [column_of("DATE", values)[0].execute(f"{each} SELECT v FROM t").get for each in updates]
+    assert results == [["1970-01-29", "2026-11-25"], ["2026-11-25", "2026-11-25"]]
 
 
 def test_null_is_not_proposed_for_a_column_that_forbids_it():

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from txraft.parts.database import conversions, misfits
 from txraft.parts.database.conversions import Form, Reading
 from txraft.parts.database.engine import apsw
+from txraft.parts.database.times import DAY_S, FIRST_UNIX_S, LAST_UNIX_S
 from txraft.parts.database.tokens import lower, quoted
 
 _IS_NUMBER = "v = CAST(v AS NUMERIC)"
@@ -27,7 +28,7 @@ _IS_NUMERIC_TIME = f"{_IS_NUMBER} AND v + 0 NOT IN (0, -1)"
 
 _IS_EXACT_NUMBER = "typeof(v) IN ('integer', 'real') OR v = CAST(v + 0 AS TEXT)"
 
-_ISO_CLOCK = r"(?:(?:[01]\d|2[0-3]):[0-5]\d(?::(?:[0-5]\d|60)(?:\.\d+)?)?|24:00(?::00)?)(?:Z| ?[-+]\d\d(?::?\d\d)?)?"
+_ISO_CLOCK = r"(?:[01]\d|2[0-3]):[0-5]\d(?::[0-5]\d(?:\.\d+)?)?(?:Z| ?[-+](?:[01]\d|2[0-3])(?::?[0-5]\d)?)?"
 _ISO_TIME = re.compile(_ISO_CLOCK, re.A)
 _ISO_DATETIME = re.compile(rf"\d{{4}}-\d\d-\d\d(?:[T ]{_ISO_CLOCK})?", re.A)
 _DAY, _YEAR = r"(?:0?[1-9]|[12]\d|3[01])", r"(?:19|20)\d\d"
@@ -79,21 +80,21 @@ _DATETIME = _Kind(
     r"(small)?datetime(2|offset)?|timestamp(tz)?|date time",
     "a time like 2030-12-31 23:59:00",
     conversions.to_datetime,
-    f"substr(v, 1, 19) = datetime(substr(v, 1, 19), '+0 days') AND {_is_plain_fraction(20)}",
+    f"substr(v, 1, 19) = datetime(substr(v, 1, 19), '+0 days') AND v > '0001' AND {_is_plain_fraction(20)}",
     _is_datetime,
 )
 _DATE = _Kind(
     r"date",
     "a date like 2030-12-31",
     conversions.to_date,
-    "v = date(v, '+0 days')",
+    "v = date(v, '+0 days') AND v > '0001'",
     lambda text: len(text) == 10 and _is_datetime(text),
 )
 _TIME = _Kind(
     r"time(tz)?",
     "a time like 23:59:00",
     conversions.to_time,
-    f"substr(v, 1, 8) = time(v) AND {_is_plain_fraction(9)}",
+    f"substr(v, 1, 8) = time(v) AND v < '24' AND {_is_plain_fraction(9)}",
     _ISO_TIME.fullmatch,
 )
 
@@ -188,6 +189,8 @@ class Column:
                 yield original
         if kind.accepts and where == "1" and self._are_numbers_wrong(kind):
             yield from self._values(_IS_NUMERIC_TIME)
+        elif kind is _TIME and where == "1":
+            yield from self._values(f"{_IS_NUMBER} AND v + 0 = -1")
 
     def _are_numbers_wrong(self, kind: _Kind) -> bool:
         """Return whether the numbers in a date or time column can't be used as Unix times or Julian days."""
@@ -197,15 +200,16 @@ class Column:
         # Every number sorts before every text.
         if kind.accepts and any(map(kind.accepts, self._values("typeof(v) = 'text'"))):
             return True
-        if max(high, -low) >= 2**63:
+        if low < FIRST_UNIX_S or high > LAST_UNIX_S:
             return True
         if kind is _TIME:
             # These are hours, such as 9.05, or a spreadsheet's fractions of a day, and not seconds since midnight.
-            return bool(high <= 24)
+            return bool(high <= 24 or low < 0 or high >= DAY_S)
+        if self._select("count(*)", f"{_IS_NUMBER} AND v + 0 {conversions.JULIAN}", self._name).get:
+            # Beside Unix times, such a number may be either. Before the year 1311 or after 3501, it is no likely day.
+            return not (low > 2_200_000 and high < 3_000_000)
         # As Unix times, years, a spreadsheet's day numbers and dates without separators would all be in 1970.
-        is_julian = low > 2_200_000 and high < 3_000_000
-        is_compact = low > 19 * 10**12 and high < 21 * 10**12
-        return bool(is_compact or (low > 0 and high < 31_130_000 and not is_julian))
+        return bool(low > 0 and high < 31_130_000)
 
     def _rounded(self, kind: _Kind) -> Iterator[Any]:
         """Yield the whole numbers that the column would change."""
@@ -239,6 +243,8 @@ class Column:
     def _forms(self, kind: _Kind, texts: list[str]) -> Iterator[Form]:
         if any(each != each.strip(" ") for each in texts):
             yield Form(f"{self._name} <> trim({self._name})", [Reading(f"trim({self._name})")])
+        if kind in (_DATETIME, _TIME):
+            yield from conversions.out_of_range(self._name, has_date=kind is _DATETIME)
         form = next(filter(None, (kind.convert(each, self._name, texts) for each in texts)), None)
         if form is not None and form.readings:
             yield form

@@ -12,6 +12,9 @@ import re
 from collections.abc import Collection
 from typing import NamedTuple
 
+from txraft.parts.database.times import FIRST_JULIAN_DAY, LAST_JULIAN_DAY
+
+JULIAN = f"BETWEEN {FIRST_JULIAN_DAY} AND {LAST_JULIAN_DAY}"
 _MONTHS = "jan feb mar apr may jun jul aug sep oct nov dec"
 MONTH = rf"(?:{_MONTHS.replace(' ', '|')})[a-z]*"
 _CLOCK = r"(?:\d?\d:\d\d(?::\d\d)?|(?:0?[1-9]|1[0-2]):\d\d(?::\d\d)? ?[ap]m)"
@@ -81,12 +84,25 @@ def to_number(example: str, name: str, values: Collection[str]) -> Form | None:
     )
 
 
+def out_of_range(name: str, has_date: bool) -> list[Form]:
+    """Convert leap seconds and the hour 24, which Python's times can't hold."""
+    day = "????-??-???" * has_date
+    start = f"date(substr({name}, 1, 10), '+1 day') || ' 00'" if has_date else "'00'"
+    midnight = Reading(f"{start} || substr({name}, {len(day) + 3})", "" if has_date else "24:00 may sort first")
+    return [
+        Form(f"{name} GLOB '{day}24:00*'", [midnight]),
+        Form(f"{name} GLOB '{day}??:??:60*'", [Reading(f"replace({name}, ':60', ':59')")]),
+    ]
+
+
 def to_time(example: str, name: str, values: Collection[str]) -> Form | None:
     """Convert times such as `9:05` and `2:30 PM`."""
     if re.match(r"\d{4}-\d\d-\d\d[T ]", example):
         return Form(f"{name} GLOB '????-??-??[T ]*'", [Reading(f"substr({name}, 12)", "the date doesn't matter")])
+    if example in ("-1", "-1.0"):
+        return Form(f"{name} + 0 = -1", [Reading("NULL", "it means no value")])
     if not re.fullmatch(_CLOCK, example, re.I):
-        return None
+        return _from_number(example, name, "time", values)
     where = f"({name} GLOB '?:*' OR {name} LIKE '%:%m' OR {name} GLOB '??:??')"
     return Form(where, [Reading(f"printf('%02d:%02d:%02d', {_clock(name, values)})", pattern=_CLOCK)])
 
@@ -97,7 +113,7 @@ def to_date(example: str, name: str, values: Collection[str]) -> Form | None:
         dropping = Reading(f"substr({name}, 1, 10)", "the time of day doesn't matter")
         return Form(f"{name} GLOB '????-??-??[T ]*'", [dropping])
     assumed = ["the time of day doesn't matter"] * any(":" in each for each in values)
-    return _from_number(example, name, "date") or _from_fields(example, name, "", "", assumed)
+    return _from_number(example, name, "date", values) or _from_fields(example, name, "", "", assumed)
 
 
 def to_datetime(example: str, name: str, values: Collection[str]) -> Form | None:
@@ -107,7 +123,7 @@ def to_datetime(example: str, name: str, values: Collection[str]) -> Form | None
     clock = (
         (" %02d:%02d:%02d", f", {_clock(name, values)}") if any(":" in each for each in values) else (" 00:00:00", "")
     )
-    return _from_number(example, name, "datetime") or _from_fields(example, name, *clock, [])
+    return _from_number(example, name, "datetime", values) or _from_fields(example, name, *clock, [])
 
 
 def _clock(name: str, values: Collection[str]) -> str:
@@ -119,17 +135,30 @@ def _clock(name: str, values: Collection[str]) -> str:
     return f"{hour}, {minute}, {second}"
 
 
-def _from_number(example: str, name: str, function: str) -> Form | None:
+def _from_number(example: str, name: str, function: str, values: Collection[str]) -> Form | None:
     if not re.fullmatch(r"-?\d+(\.\d+)?", example):
         return None
     compact = f"substr({name}, 1, 4) || '-' || substr({name}, 5, 2) || '-' || substr({name}, 7)"
+    julian = r"[1-5]\d{6}(\.\d+)?"
     readings = [
         (compact + " || ' 00:00:00'" * (function == "datetime"), "the year comes first", r"(19|20)\d{6}"),
         (f"{function}({name} + 2415018.5)", "these are a spreadsheet's days since 1900", r"\d{5}(\.\d+)?"),
-        (f"{function}({name} + 0)", "these are Julian days", r"2\d{6}(\.\d+)?"),
-        (f"{function}({name}, 'unixepoch')", "these are Unix times", r"(-\d{1,10}|\d{9,10})(\.\d+)?"),
-        (f"{function}({name} / 1000, 'unixepoch')", "these are Unix times in milliseconds", r"-?\d{11,13}"),
+        (f"{function}({name} + 0)", "these are Julian days", julian),
+        (f"{function}({name}, 'unixepoch')", "these are Unix times", r"(-\d{1,10}|\d{9,10}|[1-5]\d{6})(\.\d+)?"),
     ]
+    if len({bool(re.fullmatch(julian, each)) for each in values}) > 1:
+        either = f"CASE WHEN {name} + 0 {JULIAN} THEN {function}({name} + 0) ELSE {function}({name}, 'unixepoch') END"
+        readings.append((either, "these are Julian days and Unix times", r"-?\d{7,10}(\.\d+)?"))
+    if function == "time":
+        readings = [
+            (f"time({name}, 'unixepoch')", "these are seconds since midnight, or Unix times", r"\d{3,5}|\d{9,10}")
+        ]
+        readings.append((f"time({name} / 1000, 'unixepoch')", "these are milliseconds since midnight", r"\d{6,8}"))
+    for unit, zeros, digits in ("milli", 3, "9,13"), ("micro", 6, "15,16"), ("nano", 9, "18,19"):
+        # A number keeps the fraction of a second. Beside texts, the next import asks to convert that number.
+        seconds = f"{name} / 1e{zeros}" if function == "datetime" else f"{function}({name} / 1e{zeros}, 'unixepoch')"
+        if any(len(each.partition(".")[0]) > 10 for each in values):
+            readings.append((seconds, f"these are Unix times in {unit}seconds", rf"-?\d{{{digits}}}(\.\d+)?"))
     return Form(
         f"{name} = CAST({name} AS NUMERIC) AND {name} + 0 NOT IN (0, -1)", [Reading(*each) for each in readings]
     )

@@ -16,7 +16,9 @@ from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, InvalidStatement
 from txraft.parts.database.revision_rules import Rules
+from txraft.parts.database.times import in_rfc_3339
 from txraft.typed.calls.withheld import NEEDS_VERSION
+from txraft.typed.model.scope import RUNNING
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.records import ROW, family_of, field_types
@@ -32,6 +34,7 @@ Their messages are in the results of old entries, so they must not change.
 """
 _SERVER_ERRORS = (MemoryError, RecursionError)
 _BINARY = (kinds.BytesType, kinds.ByteArrayType, kinds.MemoryViewType)
+_TIMES = {kinds.DateTimeType: "datetime", kinds.DateType: "date", kinds.TimeType: "time"}
 
 
 # -- parameters
@@ -139,6 +142,8 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules
                     f"`{columns[at]}` has the float {number!r}, which isn't exact enough for a Decimal; store and add "
                     "whole cents in an INTEGER column"
                 )
+        for at, name in _time_columns(into, columns) if rows and RUNNING.scope.is_atomic else ():
+            rows = [(*row[:at], in_rfc_3339(row[at], name), *row[at + 1 :]) for row in rows]
         if is_of_attrs:
             return [convert(dict(zip(columns, row, strict=True)), into, Source.ROW, strict=False) for row in rows]
         return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
@@ -190,6 +195,13 @@ def _decimal_columns(into: Any, columns: tuple[str, ...]) -> list[int]:
     """Return the indexes of the columns whose field accepts a `Decimal`, but not a float."""
     accepted = ({*map(type, choices)} for choices in _choices_by_column(into, columns))
     return [at for at, each in enumerate(accepted) if kinds.DecimalType in each and kinds.FloatType not in each]
+
+
+@functools.lru_cache(maxsize=1024)
+def _time_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, str]]:
+    """Return the index and the type's name of each column whose field accepts only a date, a time or a datetime."""
+    accepted = ({*map(type, choices)} - {kinds.NoneType} for choices in _choices_by_column(into, columns))
+    return [(at, name) for at, each in enumerate(accepted) for kind, name in _TIMES.items() if each == {kind}]
 
 
 def _choices_by_column(into: Any, columns: tuple[str, ...]) -> list[list[Any]]:

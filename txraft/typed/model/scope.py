@@ -25,6 +25,7 @@ class Scope(NamedTuple):
     :ivar shared: those of `now`, `elapsed` and `random` that all machines except `machine` read from `source`.
     :ivar is_replicated: whether the code changes a cluster's state, as a command or a migration does. A command that
         it calls is then an ordinary method, and begins no transaction.
+    :ivar is_atomic: that of the `ActiveVersion`.
     """
 
     level: int = CURRENT
@@ -32,6 +33,7 @@ class Scope(NamedTuple):
     source: object = None
     machine: object = None
     is_replicated: bool = False
+    is_atomic: bool = True
 
     @property
     def is_local(self) -> bool:
