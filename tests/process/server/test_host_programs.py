@@ -46,12 +46,10 @@ for context in decimal.getcontext(), decimal.Context(flags=[decimal.Inexact]):
 """
 
 
-def test_a_plain_with_warns_only_if_commands_lack_the_callers_decimal_context(home):
+def test_commands_have_the_decimal_context_of_their_module_and_not_the_hosts(home):
     (home / "till.py").write_text(TILL)
     ended = run([sys.executable, "-c", ROUNDING], home)
-    assert ended.stdout == "0.12 0.13\n" * 2, ended.stderr
-    [warning] = ended.stderr.splitlines()
-    assert "decimal context (rounding)" in warning and "localcontext" in warning
+    assert ended.stdout == "0.13 0.13\n" * 2 and not ended.stderr, ended.stderr
 
 
 AT_IMPORT = f"""

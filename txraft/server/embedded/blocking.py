@@ -9,7 +9,6 @@ from __future__ import annotations
 import _thread
 import asyncio
 import contextlib
-import decimal
 import inspect
 import os
 import threading
@@ -42,7 +41,6 @@ class ServerThread:
     def __init__(self, server: AsyncServer) -> None:
         self._server = server
         self._pid = os.getpid()
-        self._callers_decimals = decimal.getcontext()
         self._started: Future[None] = Future()
         self._wanted: Future[None] = Future()  # Cancelling it stops the server.
         self._ended: Future[None] = Future()
@@ -90,7 +88,6 @@ class ServerThread:
             await self._server._start()
             try:
                 self._home = self._server._home_loop()
-                _warn_of_other_decimals(self._callers_decimals)
                 self._started.set_result(None)
                 await asyncio.Event().wait()
             finally:
@@ -164,21 +161,6 @@ class ServerThread:
             coroutine.close()
             raise Stopped(self._server._service._why_stopped)
         return cast(R, outcome.result())
-
-
-def _warn_of_other_decimals(callers: decimal.Context) -> None:
-    """
-    Warn if the server thread's decimal context differs from the caller's.
-
-    The caller's context isn't adopted, because that would change the results of old entries.
-    """
-    settings = "prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"
-    if different := [name for name in settings if getattr(callers, name) != getattr(decimal.getcontext(), name)]:
-        _log.warn(
-            "this program has changed its decimal context ({names}), but commands don't see that, because a plain "
-            "`with` runs them on another thread; if they need it, use `with decimal.localcontext(...)` in the command",
-            names=", ".join(different),
-        )
 
 
 class _Marshalled:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from txraft.core.levels import Feature
 from txraft.interfaces import (
     IRestoring,
 )
+from txraft.typed.model.decimals import context_of, starting_from
 from txraft.typed.model.machine import Machine, make
 from txraft.typed.model.parts import layout_of, state_of
 from txraft.typed.model.stores import (
@@ -170,9 +172,15 @@ class Restoring:
         elif self._rows is not None and not self._rows.is_done:
             self._rows.add(chunk)
         elif self._reader is not None:
-            self._reader.add(chunk)
+            with self._decimals():
+                self._reader.add(chunk)
         else:
             self._chunks_of_0_2.append(chunk)
+
+    def _decimals(self) -> AbstractContextManager[object]:
+        """Return the `decimal` context for the user's code that a restore runs, such as `__post_init__`."""
+        active = self._head.in_force if self._head else None
+        return starting_from(context_of(self._kind) if active and active.is_atomic else None)
 
     def _begin(self, head: Head) -> None:
         lineage, active = self._lineage, head.in_force
@@ -191,7 +199,8 @@ class Restoring:
             raise ValueError("the snapshot is empty")
         head, kind = self._head, self._kind
         if self._reader is not None:
-            state = self._reader.finish()
+            with self._decimals():
+                state = self._reader.finish()
         elif head.in_force is not None:
             codec = StateCodec(struct_of(layout_of(kind).parts[""], [*head.in_force.schema.attributes]))
             state = msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2)))
