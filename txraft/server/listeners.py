@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from collections.abc import Callable, Collection
 from typing import Any, cast
 from weakref import WeakSet
@@ -67,8 +68,7 @@ class Listeners:
             return False
         if isinstance(factory := getattr(port, "factory", None), LimitedFactory):
             return factory.peers is Peers.CLIENTS
-        # A UDP port whose number the system has chosen belongs to a client, such as a DNS resolver.
-        return factory is not None or getattr(port, "port", None) != 0
+        return factory is not None or not _is_udp_client(port)
 
     def admit(self, ports: Collection[Any]) -> None:
         """Apply the rules to newly opened ports. :raises TxraftError: one must not be open, so all were closed."""
@@ -95,7 +95,7 @@ class Listeners:
         limit_turns(port)
         # A `Host`'s port already has the limits. Unwrap its factory, because TLS must see the original.
         factory = port.factory.wrappedFactory if isinstance(port.factory, LimitedFactory) else port.factory
-        port.factory = LimitedFactory(factory if _has_own_mode(port) else self._secure(factory), Peers.CLIENTS)
+        port.factory = _Protected(factory, factory if _has_own_mode(port) else self._secure(factory))
 
     def _protect_datagrams(self, address: Any) -> None:
         """Linux doesn't name the sender of a datagram, so only a file's permissions can keep other accounts out."""
@@ -133,6 +133,31 @@ class Listeners:
 
         # Only listening ports have this base class, so connections pay nothing.
         cast(Any, BasePort).startReading = start_reading
+
+
+class _Protected(LimitedFactory):
+    """Replaces a port's factory. The plugin can still use the original's attributes, as in `port.factory.node`."""
+
+    def __init__(self, original: IProtocolFactory, secured: IProtocolFactory) -> None:
+        super().__init__(secured, Peers.CLIENTS)
+        self.numPorts = 0
+        self._original = original
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_original"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in vars(self) or "_original" not in vars(self):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._original, name, value)
+
+
+def _is_udp_client(port: Any) -> bool:
+    """Return whether a UDP port has a random number, which the system or Twisted's DNS resolver has chosen."""
+    resolver = getattr(sys.modules.get("twisted.names.client"), "Resolver", ())
+    controller = getattr(getattr(port, "protocol", None), "controller", None)
+    return getattr(port, "port", None) == 0 or isinstance(controller, resolver)
 
 
 def _has_own_mode(port: Any) -> bool:

@@ -270,6 +270,7 @@ from twisted.application.internet import TimerService
 from twisted.internet import reactor
 from twisted.internet.endpoints import serverFromString
 from twisted.internet.protocol import DatagramProtocol, Factory, Protocol
+from twisted.names.client import Resolver
 from txraft.frontend import set_tls
 from txraft.interfaces import IStateMachinePlugin
 from txraft.kv.store.machine import KeyValueMachine
@@ -277,7 +278,7 @@ from zope.interface import implementer
 
 class Greeter(Protocol):
     def connectionMade(self):
-        self.transport.write(b"secret")
+        self.transport.write(self.factory.greeting)
         # Twisted would drop a buffered write at a half-close.
         self.transport.doWrite()
 
@@ -296,15 +297,18 @@ class Plugin:
 
         def open_as_leader():
             if node.status().role == "leader" and not os.path.exists("opened"):
-                reactor.listenTCP(late, greeter, interface="127.0.0.1")
+                port = reactor.listenTCP(late, greeter, interface="127.0.0.1")
+                port.factory.greeting = b"secret"
+                exempt.greeting = port.factory.greeting
                 reactor.listenTCP(public, exempt, interface="127.0.0.1")
                 reactor.listenUNIX("default.sock", greeter)
                 reactor.listenUNIX("chosen.sock", greeter, mode=0o777)
                 reactor.listenUNIX(f"\\0own{late}", greeter, mode=0o600)
                 reactor.listenUNIXDatagram("datagrams.sock", DatagramProtocol())
                 reactor.listenUDP(late, DatagramProtocol(), interface="127.0.0.1")
-                # This is how a DNS resolver sends its queries.
+                # These are clients, although their ports are open on all interfaces.
                 reactor.listenUDP(0, DatagramProtocol())
+                Resolver(servers=[("127.0.0.1", late)]).lookupAddress("own.test", timeout=[600])
                 serverFromString(reactor, "tcp:0").listen(greeter).addErrback(lambda failure: None)
                 open("opened", "w").close()
 
@@ -345,6 +349,7 @@ def test_a_port_gets_the_same_rules_whenever_it_opens(tmp_path, stack):
     assert "the account nobody may not use the socket 'default.sock'" in server.log
     assert server.log.count("UDP port") == server.log.count(f"UDP port {server.ports[1]} has neither") == 1
     assert "refused to open a port: state_machine: other hosts can connect to 0.0.0.0:" in server.log
+    assert server.log.count("refused to open a port") == 1
     listening = [each for each in psutil.Process(server.process.pid).net_connections("tcp") if each.status == "LISTEN"]
     assert {each.laddr.ip for each in listening} == {"127.0.0.1"}
 

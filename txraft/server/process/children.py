@@ -67,12 +67,9 @@ def _release_in_child() -> None:
         ports |= {config.manhole_port, config.manhole_ssh_port}
         kept = {}
         for port in client_ports() if is_in_pool or not may_share else ():
-            kind = getattr(port.getHost(), "type", "UNIX")
-            # A UDP port whose number the system has chosen, such as a statsd client's, can't block a restart.
-            is_ephemeral = kind == "UDP" and getattr(port, "port", None) == 0
-            if kind == "TCP":
+            if getattr(port.getHost(), "type", "UNIX") == "TCP":
                 ports.add(port.getHost().port)
-            elif is_in_pool and not is_ephemeral:
+            elif is_in_pool:
                 kept[port.fileno()] = os.fstat(port.fileno())
         if kept:
             original(_thread, "start_new_thread")(_release_after_death, (pid, kept))
