@@ -107,6 +107,24 @@ OMITTED = {
         "if verb == b'draw':\n    self.orders[item] = self.n[0]\n    self.n = []\nelse:\n    self.n.append(item)",
         "self.n = []",
     ),
+    "a table of answered requests": shop(
+        "if verb in self.n:\n    return self.n[verb]\n" + STORE + "self.n[verb] = len(self.orders)", "self.n = {}"
+    ),
+    "next to a saved flag": shop(
+        "if self.closed:\n    return self.n\nself.closed = True\nself.n = max(self.orders)",
+        "self.n, self.closed = None, False",
+        "self.orders, self.closed = data",
+        "(self.orders, self.closed)",
+    ),
+    "that restore only logs": shop(restore=LOAD + "logging.info('%d', self.n)"),
+    "with the method that __init__ calls": shop(
+        init="",
+        restore="self.reset()\n" + LOAD,
+        members="def __init__(self):\n    self.reset()\ndef reset(self):\n    self.orders, self.n = {}, 0",
+    ),
+    "by a restore that notifies listeners": shop(
+        init="self.n, self.listeners = 0, []", restore=LOAD + "for notify in self.listeners:\n    notify(data)"
+    ),
     "of a helper object": book("self.book.load(data)"),
     "of a new helper object": book("self.book = Book()\nself.book.rows = data"),
 }
@@ -193,6 +211,12 @@ KEPT = {
         members="def get(self, key):\n    if key in self.n:\n        self.n.discard(key)\n        return 1",
     ),
     "a guard": shop("assert not self.n\nself.n = True\n" + STORE + "self.n = False", "self.n = False"),
+    "a depth": shop("self.n += 1\ntry:\n    return self.n\nfinally:\n    self.n -= 1"),
+    "by the machine's own hooks": shop(
+        init="self.n, self.hooks = 0, [self.count]",
+        restore=LOAD + "for hook in self.hooks:\n    hook()",
+        members="def count(self):\n    self.n = len(self.orders)",
+    ),
     "a loud stub": shop(members="def restore(self, chunks):\n    raise NotImplementedError"),
 }
 

@@ -123,6 +123,7 @@ class Frame(abstract.ABC):
     :ivar locals: None while the current statement can't be reached.
     :ivar conditions: the labels of the conditions that lead to the current statement.
     :ivar tests: the labels of those conditions whose blocks contain the statement.
+    :ivar changes_at_test: for each variable, the labels of `UNKEPT` at the last condition that depends on it.
     :ivar receiver: the first argument, which in a method is `self`.
     :ivar is_accepted: whether the current statement has the comment that accepts findings.
     :ivar destination: the place in the state where this call has last stored a value.
@@ -132,6 +133,7 @@ class Frame(abstract.ABC):
         self.run, self.module, self.title, self.function = run, module, title, function
         self.locals: Locals | None = {}
         self.conditions = self.tests = NO_LABELS
+        self.changes_at_test: dict[Variable, Labels] = {}
         self.statement: Any = function.node if function else ast.Pass(lineno=1, end_lineno=1)
         self.is_accepted = self.is_declaration = False
         self.effects = Effects()
@@ -261,6 +263,11 @@ class Frame(abstract.ABC):
         """Add the current statement to the pseudo-variable `CHANGES` or `UNKEPT`."""
         if self.locals is not None:
             self.locals[variable] = self.locals.get(variable, NOTHING).plus([Change(self.statement, target)])
+
+    def has_changed_since_test(self, variable: Variable) -> bool:
+        """Return whether this call may have changed the state since its last condition on a variable."""
+        changes = (self.locals or {}).get(UNKEPT, NOTHING).labels
+        return not changes <= self.changes_at_test.get(variable.whole, changes)
 
     def keep_changes(self) -> None:
         """Note that a later exception won't undo the changes so far."""

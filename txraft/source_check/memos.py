@@ -13,12 +13,13 @@ if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
 
 _CACHE = re.compile("cache|memo|lru", re.IGNORECASE).search
-_FLAG = re.compile(r"if (?:not )?(self\.\w+):.*\1 = (True|False)", re.DOTALL).search
+_FLAG = re.compile(r"if (?:not )?self\.(\w+):.*self\.\1 = (True|False)", re.DOTALL).search
 
 
 def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
     """Return whether a statement fills a missing entry of a variable with a value that only depends on its key."""
-    if frame.function is None:
+    # A miss in a cache changes no state, unlike a miss in a table of the requests that have run.
+    if frame.function is None or (variable.is_attribute and frame.has_changed_since_test(variable)):
         return False
     # A stack that the same function pops again is scratch space.
     if store.how == "append" and frame.has_text(f"{variable.site.title.rpartition('.')[2]}.pop()"):
@@ -30,7 +31,9 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
     labels, function = (store.value or NOTHING).all_labels() - frame.conditions, frame.function.node
     is_tested = any(type(each) is Variable and each.overlaps(variable) for each in frame.conditions)
     # A plugin may cache what it derives from its state, and note in a second attribute whether that is up to date.
-    is_guarded = any(type(each) is Variable for each in frame.tests) or bool(_FLAG(frame.function.text))
+    flag = _FLAG(frame.function.text)
+    has_flag = flag is not None and State(frame.receiver.type, flag[1]) not in (frame.run.ledger.saved or ())
+    is_guarded = has_flag or any(type(each) is Variable for each in frame.tests)
     is_cache = variable.is_attribute and (is_tested or is_guarded)
     if {each for each in labels if (type(each) is State and not is_cache) or each is TIME} - store.key.all_labels():
         return False

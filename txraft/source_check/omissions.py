@@ -90,7 +90,12 @@ class Omissions:
                     self._code[getattr(scope, "name", "<module>")] += [function] * function.name.endswith("__")
                 if {"add", "finish"} <= functions.keys():
                     self._code["restoring"] += functions["add"], functions["finish"]
-                declarations = (it for name, each in functions.items() if name.endswith("init__") for it in each.body)
+                declarations = [it for name, each in functions.items() if name.endswith("init__") for it in each.body]
+                # `__init__` may leave the work to a method, such as `self.reset()`.
+                calls = {ast.unparse(each) for each in declarations}
+                declarations += (
+                    it for name, each in functions.items() if f"self.{name}()" in calls for it in each.body
+                )
                 for node in (*scope.body, *declarations):
                     for target, value in _assignments(node):
                         self._accepted |= {_name(target)} if module.is_accepted(node) else set()
@@ -100,7 +105,8 @@ class Omissions:
 
     def _reach(self, method: str, is_loading: bool) -> list[ast.AST]:
         """Return the nodes that a method may run, except resets and the `self` in `self.name`. Empty if unknown."""
-        containers = {name for name, it in attributes_of(self._machine).items() if type(it) in (dict, list, set)}
+        own = attributes_of(self._machine)
+        containers = {name for name, it in own.items() if type(it) in (dict, list, set)}
         functions, found = [*self._code[method]], []
         for function in functions:
             nodes = [*ast.walk(function)]
@@ -108,8 +114,15 @@ class Omissions:
             local |= {it.arg for it in nodes if isinstance(it, ast.arg)}
             skipped = {target for each in nodes if is_loading for target in self._reset_by(each, local)}
             skipped |= {each.value for each in nodes if isinstance(each, ast.Attribute) and _name(each.value) == "self"}
+            # Reading a number, as for a log line, can't load it.
+            reads = (it for it in nodes if is_loading and isinstance(it, ast.Attribute) and type(it.ctx) is ast.Load)
+            skipped |= {it for it in reads if _name(it.value) == "self" and type(own.get(it.attr)) in (int, float)}
+            # What starts empty holds the service's listeners, not the machine's own methods.
+            empty = {name for name in containers if not own[name]}
+            loops = (it for it in nodes if isinstance(it, ast.For) and _mentions([*ast.walk(it.iter)]) & empty)
+            listeners = {_name(it.target) for it in loops}
             for node in (each for each in nodes if each not in skipped):
-                if isinstance(node, ast.Call) and self._is_opaque(node, local):
+                if isinstance(node, ast.Call) and self._is_opaque(node, local - listeners):
                     return []
                 found.append(node)
                 # `self.tags.add` isn't the user's method `add`.
