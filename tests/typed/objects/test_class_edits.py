@@ -301,7 +301,8 @@ def test_a_migration_keeps_cycles_and_shared_objects(project, log, edits, body, 
     assert migrated(project, log, *edits, body=body, drop=drop) == ""
     log.chunks = log.replica.snapshot()
     assert b"shop_v1" not in b"".join(log.chunks)
-    for replica in log.replica, log.replayed(type(log.replica.machine)), started(project, log, *edits, *VERSION):
+    later = *edits, *VERSION, "version = 2", "version = 2\n    migrated_from = 1"
+    for replica in log.replica, log.replayed(type(log.replica.machine)), started(project, log, *later):
         shop, attributes = replica.machine, {**vars(first_item(replica))}
         assert attributes.pop("cart") is shop.carts["ann"] is shop.ranks[-1] is shop.recent[0]
         assert attributes == {"notes": []} | expected
