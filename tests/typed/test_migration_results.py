@@ -73,6 +73,28 @@ def test_a_forgotten_field_fails_although_another_attribute_keeps_it(before, use
     assert (log.replica.version_in_force, log.replica.machine.users[0].email) == (1, "secret@ann")
 
 
+@pytest.mark.parametrize(
+    ("parameters", "initial", "stored"),
+    [("", "0", "5"), ("", "1", "5"), ("", "Status.OPEN", "Status.PAID"), (", it=None", "it or []", "[1]")],
+)
+def test_a_plain_class_has_the_defaults_that_its_constructor_assigns(before, monkeypatch, parameters, initial, stored):
+    source = USERS["plain"].replace('email=""', f'email=""{parameters}')
+    monkeypatch.setitem(USERS, "plain", f"{source}\n        self.it = {initial}")
+    rebuilds, stores = "self.users = [rebuilt(each) for each in old.users]", f"self.users[0].it = {stored}"
+    assert "would lose `User.it`" in before(rebuilds, "plain", stores=stores).migrate(CURRENT)
+    resets = f"{rebuilds}; self.users[0].it = {initial.removeprefix('it or ')}"
+    for body, line in (rebuilds, ""), (resets, stores), ("self.users = old.users[1:]", stores):
+        assert before(body, "plain", stores=line).migrate(CURRENT) == ""
+
+
+@pytest.mark.parametrize(("stored", "argument", "fits"), [("", "'paid'", False), (".value", "Status.PAID", True)])
+def test_a_plain_class_declares_an_enum_in_its_constructor(before, monkeypatch, stored, argument, fits):
+    source = USERS["plain"].replace('email=""', 'email="", status: Status = Status.OPEN')
+    monkeypatch.setitem(USERS, "plain", f"{source}\n        self.status = status{stored}")
+    problem = before(f"self.it = [User('eve', status={argument})]", "plain", "it: list[User]").migrate(CURRENT)
+    assert problem == "" if fits else "str into User.status" in problem
+
+
 def test_a_filter_does_not_excuse_a_constructor_that_omits_the_field(before):
     assert "would lose `User.email`" in before(f"{FORGETS}[:1]").migrate(CURRENT)
 
@@ -116,6 +138,7 @@ def test_ordinary_migrations_pass(before, user, item, kept):
         ("SortedDict[str, Status]", "SortedDict(a=Status.PAID)", "SortedDict(a='paid')"),
         ("list[tuple[int, str]]", "[(1, 'a')]", "[('a', 1)]"),
         ("list[Literal['a', 'b']]", "['b']", "['c']"),
+        ("list[Literal['a'] | Literal['b']]", "['a', 'b']", "['c']"),
         ("list[Annotated[int, []]]", "[1]", "[None]"),
     ],
 )

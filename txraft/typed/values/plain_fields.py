@@ -51,12 +51,16 @@ class PlainFields(NamedTuple):
         assigns, such as `["list"]`. All built-in numbers are a "number", and all of the user's classes an "object".
     :ivar read: the attributes that the methods read, or that the class annotates.
     :ivar optional: the attributes whose absence the class handles, as with `hasattr`, or in `__setstate__`.
+    :ivar constants: the fields to which the constructor assigns a constant, such as `1` or `Status.OPEN`, with that value.
+    :ivar passed: the fields to which the constructor assigns its parameter of the same name, unchanged.
     """
 
     assigned: tuple[str, ...]
     initial: dict[str, list[str]]
     read: frozenset[str]
     optional: frozenset[str]
+    constants: dict[str, object]
+    passed: frozenset[str]
 
 
 @functools.cache
@@ -82,7 +86,9 @@ def plain_fields_of(kind: type) -> PlainFields:
     read.update(*(_annotated_in(base) for base in kind.__mro__))
     optional = {name for each in usages for name in each.optional}
     optional.update(*({*each.stores, *each.texts} for each in _with_callees(methods["__setstate__"], methods)))
-    return PlainFields((*assigned,), initial, frozenset(read - computed), frozenset(optional))
+    constants = {name: value for each in constructors[::-1] for name, value in each.constants.items()}
+    passed = frozenset(name for each in methods["__init__"][:1] for name in each.passed)
+    return PlainFields((*assigned,), initial, frozenset(read - computed), frozenset(optional), constants, passed)
 
 
 def assigned_in(kind: type) -> tuple[str, ...]:
@@ -169,11 +175,13 @@ class _Usage:
     :ivar optional: the attributes whose absence it handles.
     :ivar texts: its string literals.
     :ivar callees: each function that it passes the object to, with the parameter.
+    :ivar constants: see `PlainFields`, also for `passed`.
     """
 
     def __init__(self, function: types.FunctionType, parameter: int | str) -> None:
         self.stores: dict[str, set[str]] = {}
         self.reads, self.optional, self.texts = set[str](), set[str](), set[str]()
+        self.constants, self.passed = dict[str, object](), set[str]()
         self.callees: list[tuple[types.FunctionType, int | str]] = []
         code, self._globals = written_code(function), function.__globals__
         self._locals = {*code.co_varnames, *code.co_cellvars, *code.co_freevars}
@@ -234,6 +242,10 @@ class _Usage:
     def _assign(self, target: ast.expr, value: ast.expr) -> None:
         if name := self._attribute(target):
             self.stores.setdefault(name, set()).update(self._types_of(value))
+            constant = value.value if isinstance(value, ast.Constant) else self._resolved(value)
+            if constant is not None and _is_constant(constant):
+                self.constants[name] = constant
+            self.passed.update([name] if getattr(value, "id", "") == name else ())
         targets, values = (each.elts if isinstance(each, ast.Tuple | ast.List) else [] for each in (target, value))
         if not any(isinstance(each, ast.Starred) for each in (*targets, *values)):
             for pair in zip(targets, values, strict=False):
