@@ -51,7 +51,7 @@ class PlainFields(NamedTuple):
         assigns, such as `["list"]`. All built-in numbers are a "number", and all of the user's classes an "object".
     :ivar read: the attributes that the methods read, or that the class annotates.
     :ivar optional: the attributes whose absence the class handles, as with `hasattr`, or in `__setstate__`.
-    :ivar constants: the fields to which the constructor assigns a constant, such as `1` or `Status.OPEN`, with that value.
+    :ivar constants: the fields to which the constructor assigns a constant, such as `Status.OPEN`, with that value.
     :ivar passed: the fields to which the constructor assigns its parameter of the same name, unchanged.
     """
 
