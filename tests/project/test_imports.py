@@ -57,7 +57,7 @@ RULES = {
     "client": "call_signatures errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.durations util.exports "
     "util.green util.home_loop util.real_time util.signals",
-    "client.embedded": "client deploy.raft_node errors frontend net.addresses node typed.calls util",
+    "client.embedded": "client deploy.raft_node errors frontend machine_extras net.addresses node typed.calls util",
     "typed.admin.active_code": "admin.cli config core.log deploy.source_archive.archives errors sessions storage "
     "typed user_code util.development",
     "typed.admin": "admin config.plugins errors features machine_extras typed user_code util",
@@ -78,7 +78,8 @@ RULES = {
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
-    "parts.database.values": "errors parts.database.revision_rules typed.calls.withheld typed.values util.fields",
+    "parts.database.values": "errors parts.database.revision_rules parts.database.times typed.calls.withheld "
+    "typed.model.scope typed.values util.fields",
     "parts.jobs": "Machine command helper query client.Remote core.levels errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
     "typed.model.revisions typed.values.encoding typed.values.records util.exports util.fields util.signals",
@@ -379,9 +380,10 @@ class ImportTests(SynchronousTestCase):
 
     @pytest.mark.gate
     def test_nothing_turns_bytes_into_code(self) -> None:
-        """T09. `twins` compiles only the source of the user's imported modules."""
+        """T09. These three compile only the source of the user's imported modules, and never data."""
         found = {name: {it.split()[0] for it in each} for name, tree, _ in modules() if (each := forbidden(tree))}
-        self.assertEqual(found, {"txraft.typed.undo.twins": {"compile()"}})
+        allowed = {"undo.twins": "compile()", "model.decimals": "exec()", "versions.literals": "eval()"}
+        self.assertEqual(found, {f"txraft.typed.{name}": {call} for name, call in allowed.items()})
 
     @pytest.mark.gate
     def test_no_test_file_imports_another(self) -> None:

@@ -14,8 +14,8 @@ import contextvars
 import decimal
 import functools
 import sys
-from collections.abc import Iterator
-from types import FunctionType
+from collections.abc import Iterator, Sequence
+from types import FunctionType, ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -52,16 +52,16 @@ def context_of(machine: Any) -> decimal.Context:
     names = [name for name in [*sys.modules] if name in sources]
     is_set = any(word.encode() in sources[name] for name in names for word in (*_ACCESSORS, "DefaultContext"))
     steps = [(name, each) for name in names for each in _top_level(sources[name])] if is_set else []
-    # Calling a function of the user again could have other effects, so rely on its first call.
-    is_opaque = code is None or any(_is_indirect(statement, globals_of(name)) for name, statement in steps)
-    with decimal.localcontext(_at_definition.get(kind, _DEFAULT) if is_opaque else _DEFAULT):
-        for name in names if is_set else ():
-            variables = {**globals_of(name)}
-            for statement in _settings_in([each for module, each in steps if module == name], variables, set()):
-                # For example, the statement uses a variable that the module has deleted.
-                with contextlib.suppress(Exception):
+    context = _at_definition.get(kind, _DEFAULT).copy()
+    # Calling a function of the user again could have other effects, so rely on its first call. Likewise if a statement
+    # can't be repeated, as when it uses a variable that the module has deleted.
+    if code is not None and not any(_is_indirect(statement, globals_of(name)) for name, statement in steps):
+        with contextlib.suppress(Exception), decimal.localcontext(_DEFAULT):
+            for name in names if is_set else ():
+                variables = {**globals_of(name)}
+                for statement in _settings_in([each for module, each in steps if module == name], variables, set()):
                     exec(ast.unparse(statement), variables)
-        context = decimal.getcontext().copy()
+            context = decimal.getcontext().copy()
     context.clear_flags()
     return context
 
@@ -80,14 +80,21 @@ def _top_level(source: bytes) -> list[ast.stmt]:
 
 def _is_indirect(statement: ast.stmt, variables: dict[str, Any]) -> bool:
     """Return whether a statement sets `DefaultContext`, or calls a function that uses the context."""
-    match statement:
-        case ast.Assign([target]):
-            return "DefaultContext" in ast.unparse(target)
-        case ast.Expr(ast.Call(ast.Name() | ast.Attribute(ast.Name()) as called)):
-            first, _, second = ast.unparse(called).partition(".")
-            function = getattr(variables.get(first), second, None) if second else variables.get(first)
-            return isinstance(function, FunctionType) and not _ACCESSORS.isdisjoint(function.__code__.co_names)
-    return False
+    if isinstance(statement, ast.Assign) and "DefaultContext" in ast.unparse(statement.targets[0]):
+        return True
+    if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        return False
+    calls = (ast.unparse(each.func).split(".") for each in ast.walk(statement) if isinstance(each, ast.Call))
+    return any(_uses_context(names, variables, set()) for names in calls)
+
+
+def _uses_context(names: Sequence[str], variables: dict[str, Any], seen: set[object]) -> bool:
+    """Return whether one of these names, perhaps in a module among them, leads to a function that uses the context."""
+    spaces = [variables, *(vars(it) for name in names if isinstance(it := variables.get(name), ModuleType))]
+    functions = {it for space in spaces for name in names if isinstance(it := space.get(name), FunctionType)} - seen
+    seen |= functions
+    used = ((each.__code__.co_names, each.__globals__) for each in functions)
+    return any(_ACCESSORS.intersection(words) or _uses_context(words, space, seen) for words, space in used)
 
 
 def _settings_in(body: list[ast.stmt], variables: dict[str, Any], aliases: set[str]) -> Iterator[ast.stmt]:

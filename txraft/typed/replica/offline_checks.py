@@ -6,9 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import Any
 
-from txraft.core.log import EntryKind
 from txraft.errors import WrongVersion
-from txraft.storage.peeking import Peeked
 from txraft.typed.model.machine import Machine
 from txraft.typed.replica.chunks import Head, heads
 from txraft.typed.versions.migration import lineage_of
@@ -81,9 +79,9 @@ def last_active(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> 
     return active
 
 
-def has_migrated(data: Peeked) -> bool:
+def has_migrated(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> bool:
     """Return whether a migration has switched the class by the end of the log."""
-    head, log = _head_in(data.first_chunk), data.entries(EntryKind.COMMAND)
+    head = _head_in(first_chunk)
     changes = changes_of_version(head.in_force.schemas if head.in_force else {}, head.switches, log)
     return bool(head.switches.index) or any(isinstance(cause, Begin) for _, cause in changes)
 

@@ -85,7 +85,8 @@ def check_class(
         if schemas and not (data.is_backup or wrong_copy):
             require_sound_edit(lineage_of(machine), schemas, is_active)
         if last is not None and not data.is_backup:
-            require_known_migrations(lineage_of(machine), last, has_migrated(data))
+            is_migrated = has_migrated(data.first_chunk, data.entries(EntryKind.COMMAND))
+            require_known_migrations(lineage_of(machine), last, is_migrated)
         if last is not None:
             is_edit = bool(code and active and not is_among(code, [active.fingerprint, *earlier]))
             require_fitting_rule(machine, last, data.is_backup, is_edit)
