@@ -122,3 +122,24 @@ def test_a_later_migration_of_a_restored_cluster_does_not_hold_commands(server):
     server.start(FAULTY)
     server.wait_for("The old version keeps running")
     assert deposit(server, 1) == "7"
+
+
+def test_a_restored_cluster_with_other_members_does_not_hold_commands(tmp_path, stack):
+    # `Locks` would make the restored cluster append a command.
+    dollars, cents = (each.replace("    locks: Locks\n", "") for each in (DOLLARS, CENTS))
+    first, second = deploy(tmp_path, stack, 2, dollars, ("state_machine=bank:Bank", "data_dir=data"))
+    assert deposit(first, 5) == "5"
+    assert first.raftctl("backup", "old.backup").returncode == 0
+    stop(first, second)
+    shutil.rmtree(second.directory / "data")
+    assert restore(first, dollars).returncode == 0
+    first.start()
+    second.start()
+    first.wait_until_ready()
+    assert first.raftctl("add", second.server_id).returncode == 0
+    stop(first)
+    (first.directory / "bank_v1.py").write_text(dollars)
+    first.start(cents)
+    first.wait_until_ready()
+    assert first.raftctl("transfer", first.server_id).returncode == 0
+    assert deposit(first, 1) == "6"
