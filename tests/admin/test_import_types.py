@@ -172,6 +172,8 @@ def read(value, kind):
         (dt.datetime, "2026-11-25T14:30Z", "2026-11-25T14:30:00+00:00"),
         (dt.datetime, "2026-11-25 14:30:07.25 -0130", "2026-11-25T14:30:07.250000-01:30"),
         (dt.datetime, "2026-11-25 14:30:00+01", "2026-11-25T14:30:00+01:00"),
+        (dt.datetime, "9999-12-31 23:59:59.9999999", "9999-12-31T23:59:59.999999"),
+        (dt.time, "23:59:59.9999999", "23:59:59.999999"),
         (dt.date, 2461369.5, "2026-11-25"),
         (dt.date, 1795617000, "2026-11-25"),
         (dt.date, -1, "1969-12-31"),
@@ -184,6 +186,10 @@ def read(value, kind):
 def test_into_reads_each_accepted_time(kind, value, expected):
     assert [*column_of(kind.__name__, [value])[1].refusals()] == []
     assert read(value, kind).isoformat() == expected
+
+
+def test_a_time_without_separators_is_no_unix_time():
+    assert "202611251430" in next(column_of("DATETIME", [202611251430])[1].refusals())
 
 
 def test_only_numbers_in_their_range_are_julian_days():

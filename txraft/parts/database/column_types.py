@@ -209,7 +209,8 @@ class Column:
             # Beside Unix times, such a number may be either. Before the year 1311 or after 3501, it is no likely day.
             return not (low > 2_200_000 and high < 3_000_000)
         # As Unix times, years, a spreadsheet's day numbers and dates without separators would all be in 1970.
-        return bool(low > 0 and high < 31_130_000)
+        is_compact = low > 19 * 10**10 and high < 21 * 10**10
+        return bool(is_compact or (low > 0 and high < 31_130_000))
 
     def _rounded(self, kind: _Kind) -> Iterator[Any]:
         """Yield the whole numbers that the column would change."""

@@ -17,6 +17,8 @@ def in_rfc_3339(value: object, kind: str) -> object:
     """Respell a stored value for a field of the `kind` "date", "time" or "datetime". Anything unknown is unchanged."""
     if isinstance(value, str) and (found := _ISO.fullmatch(value)):
         day, minutes, seconds, utc, offset, offset_minutes = found.groups()
+        # msgspec would round up to the next second, and .NET's last time to the year 10000.
+        seconds = seconds[:10] if seconds and seconds.startswith(":59.999999") else seconds
         zone = f"{offset}:{offset_minutes or '00'}" if offset else utc or ""
         if kind == "datetime" and day:
             return f"{day}T{minutes or '00:00'}{seconds or ':00'}{zone}"
