@@ -456,6 +456,13 @@ def test_one_refusal_lists_each_finding() -> None:
     ]
 
 
-def test_a_shared_container_without_a_type_gets_a_warning() -> None:
-    assert subjects(TypedPlugin(Desk).doubts()) == ["Ticket.tags has no type, so it is not a field"]
+class Inbox(Machine):
+    @command
+    def hand_in(self, ticket: Ticket) -> None: ...
+
+
+def test_a_field_without_a_type_gets_a_warning_unless_the_client_checks_it() -> None:
+    done, tags = (f"Ticket.{name} has no type, so it is not a field" for name in ("done", "tags"))
+    assert subjects(TypedPlugin(Desk).doubts()) == [done, tags]
+    assert done not in subjects(TypedPlugin(Inbox).doubts())
     assert TypedPlugin(Careful).doubts() == TypedPlugin(Everything).doubts() == []
