@@ -87,7 +87,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, load, nam
 def test_the_active_version_describes_the_unchanged_class_and_has_no_old_query(tmp_path, load, start):
     replica = replay(tmp_path / "data", load("fair", start))[1].machine
     stored, own = recorded_in(replica.active.schema), record_for(replica.running_class)
-    assert msgspec.structs.replace(own, names=stored.names) == stored
+    assert msgspec.structs.replace(own, names=stored.names, migrated_from={}) == stored
     assert (stored.names["cake:Size"]["extras"], stored.names["fair:Sale.Note"]) == ("Size#1", {"refunds": "Note#1"})
     replica.require_sound_edit(False, False)
     assert msgspec.msgpack.decode(replica.active.schema.constants["txraft-parts"]) == 1501

@@ -78,6 +78,12 @@ SETTINGS = {
     "imported": ("import money", "", 6),
     "overridden": ("import money", "getcontext().prec = 7", 7),
     "function": ("def configure(digits):\n    getcontext().prec = digits\nconfigure(6)", "", 6),
+    "nested call": ("def configure(): getcontext().prec = 6\ndef start(): configure()\nif True: X = start()", "", 6),
+    "constructor": ("class Settings:\n    def __init__(self): getcontext().prec = 6\nSettings()", "", 6),
+    "class body": ("class Settings:\n    getcontext().prec = 6", "", 6),
+    "imported alias": ("from decimal import getcontext as current\ncurrent().prec = 6", "", 6),
+    "unused function": ("def configure(): getcontext().prec = 6\nSTEPS = sorted([configure])", "", 28),
+    "deleted variable": ("digits = 6\ngetcontext().prec = digits\ndel digits", "", 6),
     "only in a script": ("", "if __name__ == '__main__':\n    getcontext().prec = 6", 28),
 }
 
@@ -93,6 +99,13 @@ def test_each_call_starts_with_the_context_of_the_modules(till, case):
     log.replica.advance(len(log.entries), 2000, 1000)
     assert results + log.replica.machine.seen == [digits] * 5
     assert decimal.getcontext() is host and host.prec == 11
+
+
+def test_the_context_that_the_package_sets_counts(project):
+    files = {"shop/__init__.py": "import decimal\ndecimal.getcontext().prec = 6"}
+    with decimal.localcontext():
+        machine = project.load("shop.till:Till", files | {"shop/till.py": TILL.format(top="", bottom="", members="")})
+    assert Log.of_level(CURRENT, machine).call(machine.divide) == 6
 
 
 def test_initial_values_validators_and_migrations_start_with_that_context(till):

@@ -11,22 +11,27 @@ from __future__ import annotations
 import ast
 import contextlib
 import contextvars
+import copy
 import decimal
 import functools
 import sys
-from collections.abc import Iterator, Sequence
-from types import FunctionType, ModuleType
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from txraft.typed.values.generics import class_of
+from txraft.typed.values.own_modules import source_of
 from txraft.user_code.fingerprint import code_of
 from txraft.user_code.loaded import globals_of
+from txraft.user_code.modules import with_packages
 from txraft.user_code.syntax import prune, tree_of
 
 _TRAPS: list[Any] = [decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow]
 _DEFAULT = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999, 1, 0, [], _TRAPS)
 _ACCESSORS = {"getcontext", "setcontext"}
+_CONTEXTS = {*_ACCESSORS, "DefaultContext"}
 
 _at_definition: WeakKeyDictionary[type, decimal.Context] = WeakKeyDictionary()
 
@@ -48,19 +53,18 @@ def context_of(machine: Any) -> decimal.Context:
     kind, code = class_of(machine), code_of(machine)
     sources = {each.name: each.data for each in code.files[1:]} if code else {}
     sources.setdefault(kind.__module__, code.files[0].data if code else b"")
+    sources = {it: source_of(globals_of(it)) for name in sources for it in with_packages(name)[:-1]} | sources
+    is_set = any(word.encode() in data for data in sources.values() for word in _CONTEXTS)
     # `sys.modules` lists modules in the order in which their imports have finished.
-    names = [name for name in [*sys.modules] if name in sources]
-    is_set = any(word.encode() in sources[name] for name in names for word in (*_ACCESSORS, "DefaultContext"))
-    steps = [(name, each) for name in names for each in _top_level(sources[name])] if is_set else []
+    bodies = {name: _top_level(sources[name]) for name in [*sys.modules] if is_set and name in sources}
+    settings = {name: [*_settings_in(body, globals_of(name), set())] for name, body in bodies.items()}
     context = _at_definition.get(kind, _DEFAULT).copy()
     # Calling a function of the user again could have other effects, so rely on its first call. Likewise if a statement
     # can't be repeated, as when it uses a variable that the module has deleted.
-    if code is not None and not any(_is_indirect(statement, globals_of(name)) for name, statement in steps):
+    if code is not None and not _sets_indirectly([*chain(*bodies.values())], [*chain(*settings.values())]):
         with contextlib.suppress(Exception), decimal.localcontext(_DEFAULT):
-            for name in names if is_set else ():
-                variables = {**globals_of(name)}
-                for statement in _settings_in([each for module, each in steps if module == name], variables, set()):
-                    exec(ast.unparse(statement), variables)
+            for name, statements in settings.items():
+                exec("\n".join(map(ast.unparse, statements)), {**globals_of(name)})
             context = decimal.getcontext().copy()
     context.clear_flags()
     return context
@@ -78,23 +82,35 @@ def _top_level(source: bytes) -> list[ast.stmt]:
     return tree.body
 
 
-def _is_indirect(statement: ast.stmt, variables: dict[str, Any]) -> bool:
-    """Return whether a statement sets `DefaultContext`, or calls a function that uses the context."""
-    if isinstance(statement, ast.Assign) and "DefaultContext" in ast.unparse(statement.targets[0]):
-        return True
-    if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-        return False
-    calls = (ast.unparse(each.func).split(".") for each in ast.walk(statement) if isinstance(each, ast.Call))
-    return any(_uses_context(names, variables, set()) for names in calls)
+def _sets_indirectly(statements: list[ast.stmt], settings: list[ast.stmt]) -> bool:
+    """Return whether these top-level statements may change the context other than through `settings`."""
+    known = {node for each in settings for node in ast.walk(each)}
+    meanings = defaultdict[str, list[str]](list)
+    for node in chain(*map(ast.walk, statements)):
+        match node:
+            case ast.FunctionDef(name):
+                meanings[name] += _used_in(node.body, known)
+            case ast.ClassDef(name):
+                constructors = (it for it in node.body if isinstance(it, ast.FunctionDef) and it.name == "__init__")
+                meanings[name] += (word for it in constructors for word in _used_in(it.body, known))
+            case ast.alias(original, str(name)):
+                meanings[name].append(original)
+            case ast.Assign([ast.Name(name)]) if node in known:
+                meanings[name].append("getcontext")
+    words = [*_used_in(statements, known)]
+    for word in words:
+        words += meanings.pop(word, ())
+    return not _CONTEXTS.isdisjoint(words)
 
 
-def _uses_context(names: Sequence[str], variables: dict[str, Any], seen: set[object]) -> bool:
-    """Return whether one of these names, perhaps in a module among them, leads to a function that uses the context."""
-    spaces = [variables, *(vars(it) for name in names if isinstance(it := variables.get(name), ModuleType))]
-    functions = {it for space in spaces for name in names if isinstance(it := space.get(name), FunctionType)} - seen
-    seen |= functions
-    used = ((each.__code__.co_names, each.__globals__) for each in functions)
-    return any(_ACCESSORS.intersection(words) or _uses_context(words, space, seen) for words, space in used)
+def _used_in(nodes: Iterable[ast.AST], skipped: set[ast.AST]) -> Iterator[str]:
+    """Yield the names of what some code calls or modifies when it runs, which excludes the functions it defines."""
+    for node in nodes:
+        if node not in skipped and not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+            match node:
+                case ast.Call(it) | ast.Attribute(it, _, ast.Store()) | ast.Subscript(ast.Attribute(it, "traps")):
+                    yield str(getattr(it, "id", getattr(it, "attr", "")))
+            yield from _used_in(ast.iter_child_nodes(node), skipped)
 
 
 def _settings_in(body: list[ast.stmt], variables: dict[str, Any], aliases: set[str]) -> Iterator[ast.stmt]:
@@ -114,5 +130,6 @@ def _settings_in(body: list[ast.stmt], variables: dict[str, Any], aliases: set[s
             case ast.If() | ast.For():
                 inner = [[*_settings_in(it, variables, aliases)] for it in (statement.body, statement.orelse)]
                 if any(inner):
-                    statement.body, statement.orelse = inner[0] or [ast.Pass()], inner[1]
-                    yield statement
+                    reduced = copy.copy(statement)
+                    reduced.body, reduced.orelse = inner[0] or [ast.Pass()], inner[1]
+                    yield reduced
