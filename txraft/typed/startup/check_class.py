@@ -60,6 +60,10 @@ class Fit(NamedTuple):
     notes: list[str]
 
 
+def _has_migrated(data: Peeked) -> bool:
+    return has_migrated(data.first_chunk, data.entries(EntryKind.COMMAND))
+
+
 def check_class(
     machine: Any, config: Config, data: Peeked, active: Activate | None, earlier: Iterable[str], load: Load
 ) -> Fit:
@@ -85,8 +89,7 @@ def check_class(
         if schemas and not (data.is_backup or wrong_copy):
             require_sound_edit(lineage_of(machine), schemas, is_active)
         if last is not None and not data.is_backup:
-            is_migrated = has_migrated(data.first_chunk, data.entries(EntryKind.COMMAND))
-            require_known_migrations(lineage_of(machine), last, is_migrated)
+            require_known_migrations(lineage_of(machine), last, _has_migrated(data))
         if last is not None:
             is_edit = bool(code and active and not is_among(code, [active.fingerprint, *earlier]))
             require_fitting_rule(machine, last, data.is_backup, is_edit)
