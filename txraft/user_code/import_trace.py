@@ -32,6 +32,12 @@ MAX_BYTES = 16 << 20
 """The maximum total size of the data files in a source archive."""
 NESTED = "txraft.import_trace"
 """The name of the audit event by which the child detects that the import starts a server, and so a nested trace."""
+EFFECTS = {
+    **dict.fromkeys(("socket.connect", "socket.sendto", "socket.sendmsg"), "uses the network"),
+    **dict.fromkeys(("subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork"), "starts a process"),
+    **dict.fromkeys(("os.kill", "os.killpg"), "sends a signal"),
+}
+"""Maps each audit event that the trial import blocks to its description in the warning."""
 MISSING, PRESENT, DIRECTORY = "", "file", "directory"
 
 _PROGRAM = "from txraft.user_code.tracer import main; main()"

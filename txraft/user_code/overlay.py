@@ -5,8 +5,8 @@ A child imports the user's code a second time. That code must find its old files
 example, truncate the server's log file. So a private directory is layered over the real ones: its files take
 precedence, and all writes go there.
 
-The overlay monkeypatches Python's functions, and isn't a sandbox. A C library that opens a file itself gets the real
-one.
+The overlay monkeypatches Python's functions, and isn't a sandbox. Except for `sqlite3` and `dbm`, a C library that
+opens a file itself gets the real one.
 """
 
 from __future__ import annotations
@@ -35,8 +35,12 @@ with contextlib.suppress(ImportError):
 _MAX_COPIED_BYTES = 64 << 20
 """The size limit for copying a file that the code opens for writing. A larger file, such as a log, appears empty."""
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_PATCHED_MODULES = ("builtins", "io", "_io", "os", "tokenize", "bz2", "tarfile", "sqlite3", "sqlite3.dbapi2")
+_DBM = "dbm.gnu", "dbm.ndbm"
+_PATCHED_MODULES = ("builtins", "io", "_io", "os", "tokenize", "bz2", "tarfile", "sqlite3", "sqlite3.dbapi2", *_DBM)
 """The standard modules that hold references to the functions that the overlay patches."""
+_DBM_SUFFIXES = "", ".db", ".dir", ".pag"
+DATABASE_SUFFIXES = (*_DBM_SUFFIXES, "-wal", "-shm", "-journal")
+"""What `dbm` and SQLite may append to a database's path for its files."""
 
 
 def is_below(path: str, directories: Iterable[str]) -> bool:
@@ -135,7 +139,7 @@ class Overlay:
         return [*dict.fromkeys([*present, *private])]
 
     def install(self) -> None:
-        """Monkeypatch `open`, `os` and `sqlite3.connect` to use this overlay. This can't be undone."""
+        """Monkeypatch `open`, `os`, `sqlite3` and `dbm` to use this overlay. This can't be undone."""
         sys.dont_write_bytecode = True
         tempfile.tempdir = tempfile.mkdtemp(dir=self._scratch)
         methods: dict[Any, Callable[..., Any]] = {open: self._open, os.open: self._os_open, os.mkdir: self._mkdir}
@@ -146,6 +150,9 @@ class Overlay:
         methods |= dict.fromkeys((os.remove, os.unlink, os.rmdir, os.truncate, os.chmod, os.utime), self._change)
         with contextlib.suppress(ImportError):
             methods[importlib.import_module("sqlite3").connect] = self._connect
+        for name in _DBM:
+            with contextlib.suppress(ImportError):
+                methods[importlib.import_module(name).open] = self._open_dbm
         for user in filter(None, [*map(sys.modules.get, _PATCHED_MODULES), getattr(glob, "_StringGlobber", None)]):
             for name in [*vars(user)]:
                 if isinstance(real := getattr(user, name), types.BuiltinFunctionType) and real in methods:
@@ -202,6 +209,13 @@ class Overlay:
             self._to_write(f"{name}-wal")
         place = self._to_write(name)
         return real(f"file:{quote(place)}?{options}" if options else place, *rest, **named)
+
+    def _open_dbm(self, real: Any, name: Any, flags: str = "r", *rest: Any) -> Any:
+        if not (path := self._path_of(name)) or (flags.startswith("r") and path not in self.own):
+            return real(name, flags, *rest)
+        for suffix in _DBM_SUFFIXES:
+            self._to_write(path + suffix)
+        return real(self.private(path), flags, *rest)
 
     def _look(self, real: Any, path: Any, *rest: Any, **named: Any) -> Any:
         return _call(real, path, self._to_read(path, False, named.get("dir_fd")), *rest, **named)

@@ -32,6 +32,7 @@ import msgspec
 from txraft.config_values import for_machine
 from txraft.user_code.import_trace import (
     DIRECTORY,
+    EFFECTS,
     MAX_BYTES,
     MISSING,
     NESTED,
@@ -51,12 +52,6 @@ from txraft.user_code.staleness import values_of
 from txraft.util.breakpoints import skip_in_child
 from txraft.util.patches import without_warnings
 
-_EFFECTS = {
-    **dict.fromkeys(("socket.connect", "socket.sendto", "socket.sendmsg"), "uses the network"),
-    **dict.fromkeys(("subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork"), "starts a process"),
-    **dict.fromkeys(("os.kill", "os.killpg"), "sends a signal"),
-}
-"""Maps each audit event that the trial import blocks to its description in the warning."""
 _HARMLESS = ("platform", "uuid", "ctypes.util")
 """Modules that may start processes during the trial import, since they do so only to query the host."""
 _RETRY_S = 5.0
@@ -192,7 +187,7 @@ class _Tracer(Overlay):
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == NESTED:
             self.finish("its import starts a server; define the class in a module that doesn't")
-        if event not in _EFFECTS or (event == "os.kill" and not arguments[1]):
+        if event not in EFFECTS or (event == "os.kill" and not arguments[1]):
             return
         frame: FrameType | None = sys._getframe(1)
         while frame is not None and (name := frame.f_globals.get("__name__")) not in self._trace.modules:
@@ -209,7 +204,7 @@ class _Tracer(Overlay):
         if not self._has_refused:
             self._has_refused = True
             self._trace.warnings.append(
-                f"{where} {_EFFECTS[event]} while the state machine is imported. That step fails in txraft's trial "
+                f"{where} {EFFECTS[event]} while the state machine is imported. That step fails in txraft's trial "
                 "import, so a file that is read only if the step succeeds doesn't count as code. If there is such a "
                 "file, move the step out of the import"
             )

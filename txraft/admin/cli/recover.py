@@ -42,13 +42,23 @@ from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import HardState
 from txraft.deploy.replay import checksums
 from txraft.deploy.replay.checksum_file import ChecksumFile
-from txraft.interfaces import IStateMachinePlugin
+from txraft.deploy.replay.initial_state import InitialState
+from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.net.addresses import format_address, parse_address
 from txraft.node.diagnosis.log_lines import sentence
+from txraft.node.machine.state import State
 from txraft.seams import Identity, Recovered
 from txraft.storage import bar
 from txraft.storage.store import LogStore
 from txraft.storage.writer import InlineWriter
+
+
+def _new_machine(plugin: IStateMachinePlugin, config: Config) -> IStateMachine:
+    """Build a machine for a replay. Old data in a plugin's own files could make a correct entry fail."""
+    machine: IStateMachine = build_with(plugin, config.machine_options)
+    InitialState.read(config.data_dir).reset(State(machine))
+    return machine
+
 
 # -- the command line
 
@@ -127,7 +137,7 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
         plan = plan_recovery(remains, members, secrets.randbits(32))
         if named is not None:
             tell = functools.partial(print, flush=True)
-            build = functools.partial(build_with, plugin, config.machine_options)
+            build = functools.partial(_new_machine, plugin, config)
             tell("Applying the log to the state machine, to find the entries at which it fails...")
             records = [checksums.decode(ChecksumFile(config.data_dir).read(slot)) for slot in (0, 1)]
             failures = failing_entries(recovered, store.snapshots, build, named, tell, [*filter(None, records)])

@@ -7,5 +7,5 @@ peers, and stores them in `checksum_file`.
 
 `replays` decides when a child process replays the log with the source archive, and `replay_job` is that child's work.
 For a plugin without digests, `control_run` first tests whether a child can reproduce the server's state at all, and
-`same_state` avoids a `restore` that wouldn't change it.
+`same_state` avoids a `restore` that wouldn't change it. `initial_state` resets a plugin's own files before a replay.
 """
