@@ -47,6 +47,7 @@ RULES = {
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ core errors formats.sentences interfaces machine_extras reason_codes seams sessions util",
     "deploy": "core errors formats.sentences interfaces machine_extras node reason_codes seams sessions user_code util",
+    "deploy.replay.initial_state": "interfaces node.machine.state storage.files util.atomic",
     "deploy.switch.result_codec": "sessions.results user_code.fingerprint user_code.ownership util.fields util.records",
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints util.system",
@@ -107,6 +108,8 @@ RULES = {
     "server.check_restore": "config_values deploy errors interfaces node server storage user_code",
     "server.restore_child": "config.plugins config_values deploy errors interfaces node seams server.service user_code "
     "util",
+    "server.own_files": "config.disk config_values deploy errors interfaces node server storage user_code",
+    "server.own_files_child": "config.plugins config_values core.log deploy node storage user_code util",
     "server.secret_values": "config_values errors user_code.redaction",
     "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
     "machine_extras node seams sessions storage.files storage.writer user_code util",
