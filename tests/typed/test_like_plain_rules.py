@@ -20,7 +20,7 @@ from msgspec import inspect as kinds
 from tests.support.counting_calls import assert_within, counted, is_in
 from tests.support.json_calls import Cat, Colour, Point, Row, echo_of
 from txraft import Machine, command
-from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.methods import encode_call, signature_of
 from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import WrongArguments, values_from_json
 from txraft.typed.json.json_forms import DICTS, RECORDS, alternatives, is_array, pattern_of
@@ -270,6 +270,7 @@ class Vault(Machine):
     ) -> None: ...
 
 
+PUT = signature_of(Vault.put).calls[6][0].__struct_config__.tag
 KEYS = [
     "a",
     "b",
@@ -294,19 +295,19 @@ def any_argument(rng, depth):
 
 
 def test_the_same_secrets_are_hidden_as_by_a_search_value_by_value():
-    """The arguments needn't fit the types, because the log has calls of earlier versions, too."""
+    """The arguments needn't fit the types, because a client may send anything. An unknown method hides all text."""
     replica, rng = TypedStateMachine(Vault), random.Random(1)
     spelling, parameters = Spelling(replica), describe_machine(replica).method("put").parameters
-    for name in ["put", "put", "gone"] * 25:
-        arguments = [any_argument(rng, 4) for _ in range(7)]
+    for tag in [PUT, PUT, "gone/6/00000000"] * 25:
+        arguments, name = [any_argument(rng, 4) for _ in range(6)], tag.partition("/")[0]
         places = [[(each.name, each.kind)] for each in parameters if name == "put"]
-        expected = dumps([*map(redacted, arguments, itertools.chain(places, itertools.repeat([])))])
-        assert spelling.spell(pack([f"{name}/7/00000000", *arguments])) == [f"{name}({readable(expected)[1:-1]})"]
+        expected = dumps([*map(redacted, arguments, itertools.chain(places, itertools.repeat([("secret", None)])))])
+        assert spelling.spell(pack([tag, *arguments])) == [f"{name}({readable(expected)[1:-1]})"]
 
 
 def test_the_types_of_a_list_are_searched_for_secrets_only_once():
     spelling = Spelling(TypedStateMachine(Vault))
-    call = pack(["put/3/00000000", None, None, [Login("ann", "pw")] * 100])
+    call = pack([PUT, None, None, [Login("ann", "pw")] * 100, None, None, None])
     with counted(lambda frame: frame.f_code.co_name) as calls:
         [shown] = spelling.spell(call)
     assert shown.count('["ann", "(hidden)"]') == 100
