@@ -1,5 +1,6 @@
 """No port gives a caller the attributes of a library's exception, which may hold stored data."""
 
+import configparser
 import json
 import pickle
 import subprocess
@@ -15,7 +16,7 @@ from txraft.typed.calls.methods import encode_call, encode_error
 pytestmark = pytest.mark.gate
 
 SHOP = """
-import json
+import configparser, json
 from txraft import Machine, command, query
 
 
@@ -72,6 +73,12 @@ def test_http_sends_only_the_attributes_of_the_user_s_exception(module):
         problem = ports.ask("POST", "/call/parse", {}, **{"Idempotency-Key": "first"}).json
         assert (problem["exception"], problem["detail"], problem["attributes"]) == ("JSONDecodeError", TEXT, {})
     assert ports.ask("POST", "/call/enter", {}).json["attributes"] == {"until": 9}
+
+
+def test_an_exception_whose_repr_needs_an_attribute_can_still_be_logged(module):
+    with pytest.raises(configparser.NoSectionError) as caught:
+        result_of(module.Shop.parse, for_caller(encode_error(configparser.NoSectionError("prices")), ()))
+    assert "prices" in repr(caught.value)
 
 
 def test_arguments_that_the_text_doesnt_show_are_removed_too():
