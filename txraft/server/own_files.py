@@ -62,24 +62,26 @@ class OwnFiles(Service):
         if may_replay_all and stored.chunks is None and self._has_old_data(found):
             raise CannotStart(
                 f"the state machine keeps data in {', '.join(present(found.files))}, and this server would apply the "
-                "log on top of that data, so commands would count twice. Move it away while the server is stopped; the "
-                "log then recreates what commands have written. See docs/plugin-snapshots.md#if-your-state-is-in-a-file"
+                "log on top of that data, so commands would count twice. Move it away while the server is stopped, or "
+                "empty its tables; the log then recreates what commands have written. "
+                "See docs/plugin-snapshots.md#if-your-state-is-in-a-file"
             )
 
     def _has_old_data(self, found: Findings) -> bool:
         """Return whether the machine would start with a different state without its own files."""
-        if not present(found.files):
+        if not (found.byte_counts and present(found.files)):
             return False
-        without = self._try(hidden=found.files).byte_counts
+        # A plugin may require tables that something else has created.
+        without = self._try(hidden=found.files).byte_counts or self._try(emptied=found.files).byte_counts
         # The last trial rules out a snapshot that merely contains a timestamp.
         return without not in (b"", found.byte_counts) and self._try().byte_counts == found.byte_counts
 
-    def _try(self, hidden: tuple[str, ...] = ()) -> Findings:
+    def _try(self, hidden: tuple[str, ...] = (), emptied: tuple[str, ...] = ()) -> Findings:
         """Run a `Trial` in a child process. The findings are empty if the plugin can't be built there."""
         plugin, config = self._plan.plugin, self._plan.config
         if (reference := reference_to(plugin)) is None:
             return Findings()
-        trial = Trial(reference, build_options(plugin, config.machine_options), paths_of(config), hidden)
+        trial = Trial(reference, build_options(plugin, config.machine_options), paths_of(config), hidden, emptied)
         failures = OSError, ChildFailed, subprocess.TimeoutExpired, msgspec.DecodeError
         with suppress(*failures), scratch_directory(config.data_dir) as scratch:
             subprocess.run(

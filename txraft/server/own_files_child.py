@@ -23,7 +23,7 @@ from txraft.config.plugins import plugin_of
 from txraft.config_values import build_with
 from txraft.core.log import EntryKind
 from txraft.deploy.replay.initial_state import chunks_or_none, restore_chunks
-from txraft.node.machine.state import State
+from txraft.node.machine.state import State, chunks_of
 from txraft.storage.peeking import peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.user_code.import_trace import EFFECTS, NESTED
@@ -39,12 +39,17 @@ _WRITING = re.compile(r"\b(INSERT|UPDATE|DELETE|REPLACE INTO|DROP|ALTER|CREATE(?
 
 
 class Trial(msgspec.Struct, frozen=True):
-    """The child's job: build the plugin's machine with `options`, as if the files in `hidden` didn't exist."""
+    """
+    The child's job: build the plugin's machine with `options`, as if the files in `hidden` didn't exist.
+
+    :ivar emptied: SQLite files that keep their tables, but lose their rows.
+    """
 
     plugin: Reference
     options: dict[str, str]
     paths: Paths
     hidden: tuple[str, ...]
+    emptied: tuple[str, ...]
 
 
 class Findings(msgspec.Struct, frozen=True):
@@ -55,7 +60,7 @@ class Findings(msgspec.Struct, frozen=True):
     :ivar files: the files that it has both read and written.
     :ivar may_fork: see `InitialState`.
     :ivar byte_counts: how often each byte occurs in the new machine's snapshot, which doesn't depend on the order of a
-        set. If the snapshot has failed, as a stub does, the results of the log's first commands replace it.
+        set. If the snapshot is a stub, the results of the log's first commands replace it. Empty if it has failed.
     """
 
     uses_files: bool = False
@@ -89,6 +94,7 @@ class _Observer(Overlay):
         self._read: set[str] = set()
         self._unmodified: set[str] = set()
         """The SQLite files that no statement has tried to modify."""
+        self._to_empty: set[str] = set()
         self._accesses = 0
         self._has_c_code = self._has_handle = self._snapshot_accesses = False
 
@@ -100,6 +106,7 @@ class _Observer(Overlay):
         for path in trial.hidden:
             self.add_directory(os.path.dirname(path))
             self.own.update(path + suffix for suffix in DATABASE_SUFFIXES)
+        self._to_empty.update(trial.emptied)
         self.install()
         sys.addaudithook(self._audit)
         state = State(build_with(plugin_of(resolve(trial.plugin), trial.plugin.attribute), trial.options))
@@ -120,7 +127,9 @@ class _Observer(Overlay):
         signal.alarm(0)
         files = sorted(path for path in self._read & self.written if not self._is_lookup_table(path))
         may_fork = not (files and (self._has_handle or self._snapshot_accesses))
-        data = b"" if not files and not trial.hidden else b"".join(chunks or ()) or repr(results).encode()
+        if not (files or trial.hidden) or (chunks is None and not _is_stub(state)):
+            return Findings(uses_files, (*files,), may_fork)
+        data = b"".join(chunks or ()) or repr(results).encode()
         return Findings(uses_files, (*files,), may_fork, msgspec.msgpack.encode(sorted(Counter(data).items())))
 
     def _snapshot(self, state: State) -> list[bytes] | None:
@@ -146,9 +155,10 @@ class _Observer(Overlay):
         self._has_c_code |= bool(is_foreign) or event == "ctypes.dlopen"
 
     def find(self, path: str, given: str, is_read: bool) -> str:
-        self._accesses += 1
-        if is_read:
-            self._read.add(path)
+        if not path.endswith((".py", ".pyc")):
+            self._accesses += 1
+            if is_read:
+                self._read.add(path)
         return super().find(path, given, is_read)
 
     def names(self, path: str, given: str) -> list[str]:
@@ -170,6 +180,9 @@ class _Observer(Overlay):
         name, options = split_database(database)
         connection = super()._connect(real, database, *rest, **named)
         if (path := self._path_of(name)) and "mode=ro" not in options:
+            if path in self._to_empty:
+                self._to_empty.remove(path)
+                _delete_rows(connection)
             if path not in self._read:
                 self._unmodified.add(path)
             self._read.add(path)
@@ -182,6 +195,20 @@ class _Observer(Overlay):
         self._accesses += 1
         if _WRITING.search(sql):
             self._unmodified.discard(path)
+
+
+def _is_stub(state: State) -> bool:
+    try:
+        [*chunks_of(state.machine)]
+    except Exception as error:
+        return isinstance(error, NotImplementedError)
+    return False
+
+
+def _delete_rows(connection: Any) -> None:
+    for (table,) in connection.execute("SELECT quote(name) FROM sqlite_master WHERE type = 'table'").fetchall():
+        connection.execute(f"DELETE FROM {table}")
+    connection.commit()
 
 
 def _time_out(*_: object) -> NoReturn:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
+import sqlite3
 
 import attrs
 import pytest
@@ -11,6 +13,7 @@ from tests.support.plugin_rollouts import PluginCluster, ask, plugin_shop
 from tests.support.processes import DEADLINE_S
 from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Release
+from txraft.deploy.replay.initial_state import InitialState
 
 pytestmark = [pytest.mark.process, pytest.mark.full]
 
@@ -29,6 +32,9 @@ class Book(Book):
         if name not in self.orders or [f"{name}{index:6}", "3"] in rows():
             save([*rows(), [f"{name}{index:6}", "3"]])
         return self.orders[name]
+
+    def query(self, request):
+        return [(name[:-6], price) for name, price in rows()]
 
     def snapshot(self):
         return [json.dumps(rows()).encode()]
@@ -140,6 +146,26 @@ def test_a_server_of_0_15_is_refused_until_its_file_is_moved_away(running, tmp_p
     host.start(till(store))
     follow_the_refusal(host)
     assert cluster.outcome() == KEPT
+
+
+def test_a_database_whose_table_the_plugin_doesnt_create_is_refused_until_it_is_empty(running):
+    [host] = running(till()).hosts
+    host.kill()
+    shutil.rmtree(host.directory / "raft-data")
+    release = Release({"app/shop.py": till().files["app/shop.py"].replace('db.execute("CREATE', '("')})
+    host.start(release)
+    assert host.process.wait(DEADLINE_S) == 1 and "empty its tables" in host.output
+    with contextlib.closing(sqlite3.connect(*host.directory.rglob("till.sqlite"), isolation_level=None)) as db:
+        db.execute("DELETE FROM sales")
+    host.start()
+    host.wait_until_ready()
+    assert ask(host, "") == []
+
+
+def test_a_plugin_without_files_stores_no_initial_state(running):
+    [host] = running(Release({"app/shop.py": plugin_shop()})).hosts
+    initial = InitialState.read(str(host.directory / "raft-data"))
+    assert initial.code and (initial.uses_files, initial.chunks) == (False, None)
 
 
 STUB = "def stub(*_):\n    raise NotImplementedError\n"
