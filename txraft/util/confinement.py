@@ -28,18 +28,19 @@ def confine(directory: str) -> None:
 
     :raises OSError: this system doesn't support that.
     """
-    if sys.platform != "linux" or sys.maxsize < 1 << 32 or platform.machine() not in _DENIED_CALLS:
-        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
-    _deny_writes_outside(directory)
+    deny_writes_outside(directory)
     _deny_calls(_DENIED_CALLS[platform.machine()])
 
 
-def _deny_writes_outside(directory: str) -> None:
+def deny_writes_outside(directory: str, devices: str = os.devnull) -> None:
+    """Like `confine`, but restrict only writes. `devices` is a file or directory that stays writable, too."""
+    if sys.platform != "linux" or sys.maxsize < 1 << 32 or platform.machine() not in _DENIED_CALLS:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     version = _call("syscall", _CREATE_RULESET, 0, 0, 1)
     rights = _WRITE_FILE | _CHANGE_DIRECTORY | _REFER * (version >= 2) | _TRUNCATE * (version >= 3)
     ruleset = _call("syscall", _CREATE_RULESET, struct.pack("=Q", rights), 8, 0)
-    for path, allowed in (directory, rights), (os.devnull, _WRITE_FILE):
+    for path, allowed in (directory, rights), (devices, rights if os.path.isdir(devices) else _WRITE_FILE):
         _call("syscall", _ADD_RULE, ruleset, 1, struct.pack("=Qi", allowed, os.open(path, os.O_RDONLY)), 0)
     _call("syscall", _RESTRICT_SELF, ruleset, 0)
 

@@ -13,6 +13,7 @@ from tests.support.plugin_rollouts import PluginCluster, ask, plugin_shop
 from tests.support.processes import DEADLINE_S
 from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Release
+from tests.support.systems import needs_linux
 from txraft.deploy.replay.initial_state import InitialState
 
 pytestmark = [pytest.mark.process, pytest.mark.full]
@@ -215,3 +216,24 @@ def test_an_audit_file_constant_data_and_an_unstable_snapshot_cause_no_restore(r
     cluster = running(release)
     cluster.crash(release)
     assert cluster.outcome() == KEPT and "`restore`" not in cluster.logs()
+
+
+WRITES_IN_C = """
+import ctypes
+libc = ctypes.CDLL(None)
+store = libc.open(b"store.bin", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+def mark(build=Book.__init__):
+    return lambda self: (build(self), libc.write(store, b"%9d" % os.getpid(), 9))[0]
+Book.__init__ = mark()
+"""
+
+
+@needs_linux("Landlock")
+def test_the_old_code_cannot_write_to_a_live_file_through_a_c_library(running):
+    release = Release({"app/shop.py": plugin_shop() + WRITES_IN_C})
+    cluster = running(release)
+    [host] = cluster.hosts
+    (store,), first_pid = host.directory.rglob("store.bin"), host.process.pid
+    cluster.crash(release.edited())
+    assert cluster.outcome() == KEPT
+    assert {*map(int, store.read_bytes().split())} == {first_pid, host.process.pid}
