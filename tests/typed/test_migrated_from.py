@@ -67,6 +67,12 @@ def test_the_line_refuses_data_up_to_its_version(shop):
     assert "Shop.till no longer" in opened(shop(2, part="version = 2; migrated_from = 1"), first).class_refusal
 
 
+def test_data_of_another_shape_is_sent_to_the_release_with_the_migration(shop):
+    first = Log.of_level(CURRENT, shop(1, "dollars: int")).replica
+    with pytest.raises(WrongVersion, match=r"no longer has the migration from version 1\. Use a release that has"):
+        opened(shop(2, "migrated_from = 1"), first)
+
+
 @pytest.mark.parametrize("line", ["migrated_from: int = 1", "migrated_from = 'x'", "def migrated_from(self): ..."])
 def test_a_class_may_use_the_name_for_something_else(shop, line):
     first = Log.of_level(CURRENT, shop(1)).replica
