@@ -46,9 +46,10 @@ USERS = {
 def before(project):
     """Returns a function that makes a log of version 1, whose server has a migration with the line `body`."""
 
-    def make(body, user="dataclass", more="", level=CURRENT, stores=""):
+    def make(body, user="dataclass", more="", level=CURRENT, stores="", edit=("", "")):
         source = SOURCE.replace("mails: Jobs[User]", "") if user == "plain" else SOURCE
         old, new = (source.format(user=USERS[user], more=each) for each in ("", more))
+        new = new.replace(*edit, 1)
         new += f"    version = 2\n    @migration\n    def from_1(self, old: shop_v1.Shop) -> None:\n        {body}\n"
         machine = project.load(
             "shop:Shop", {"shop_v1.py": f"{old}        {stores}\n", "shop.py": f"import shop_v1\n{new}"}
@@ -93,6 +94,25 @@ def test_a_plain_class_declares_an_enum_in_its_constructor(before, monkeypatch, 
     monkeypatch.setitem(USERS, "plain", f"{source}\n        self.status = status{stored}")
     problem = before(f"self.it = [User('eve', status={argument})]", "plain", "it: list[User]").migrate(CURRENT)
     assert problem == "" if fits else "str into User.status" in problem
+
+
+@pytest.mark.parametrize("user", ["dataclass", "attrs", "model"])
+@pytest.mark.parametrize(
+    ("field", "arguments", "fails"),
+    [
+        ('mail: str = ""', "", True),
+        ('mail: str = ""', ", mail=each.email", False),
+        ('mail: str = ""', ", mail=''", False),
+        ("visits: int = 0", "", False),
+    ],
+)
+def test_a_renamed_field_must_be_passed_on(before, user, field, arguments, fails):
+    body = "; ".join(
+        f"self.{it} = [User(name=each.name{arguments}) for each in old.{it}]" for it in ("users", "admins")
+    )
+    log = before(f"{body}; self.mails.migrate_from(old.mails, str)", user, edit=('email: str = ""', field))
+    problem = log.migrate(CURRENT)
+    assert "would lose `User.email`" in problem and "new field `mail`" in problem if fails else problem == ""
 
 
 def test_a_filter_does_not_excuse_a_constructor_that_omits_the_field(before):
