@@ -54,7 +54,7 @@ async def test_a_child_replays_with_the_files_of_the_start(tmp_path, monkeypatch
     machine = project.load("shop.bank:Bank", SHOP)
     with decimal.localcontext(prec=4):
         async with project.serving(machine) as server:
-            assert await server.call(machine.add, 1) == 333310
+            assert await server.call(machine.add, 1) == 333343, "the host's precision doesn't reach the command"
             snapshot = await outcome(server.node.snapshots.taker.take())
             await asyncio.gather(*(server.call(machine.add, amount) for amount in range(20)))
             project.write(dict.fromkeys([*SHOP, "discounts.py", "shop/deep/__init__.py"], BROKEN))

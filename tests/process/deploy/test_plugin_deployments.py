@@ -31,20 +31,17 @@ def start(tmp_path):
 
 
 @pytest.mark.gate
-def test_a_crash_keeps_the_results_and_only_then_a_child_imports_the_plugin(start, tmp_path):
-    # `FileIO` gets past a child's private view of the files, and `open` doesn't.
+def test_a_crash_keeps_the_results_and_only_new_code_needs_a_child_to_replay(start, tmp_path):
     top = f"""
-import io
-io.FileIO({str(tmp_path / "imports")!r}, "a").write(b"i")
 for folder in Path({str(tmp_path)!r}).rglob("kept-source"):
     open(folder.parent / "own", "a").write("w")
 """
     cluster = start(release(top=top))
     cluster.crash(release(top=top))
-    assert (cluster.outcome(), (tmp_path / "imports").read_text()) == (KEPT, "ii")
+    assert (cluster.outcome(), "with the source archive" in cluster.logs()) == (KEPT, False)
     cluster.crash(release("price = 5"))
-    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
-    assert (tmp_path / "imports").read_text().startswith("iii")
+    assert (cluster.outcome(), cluster.order(), "with the source archive" in cluster.logs()) == (KEPT, {"5"}, True)
+    # Only the second start has written to the real file, and no child has.
     assert [path.read_text() for path in tmp_path.rglob("own") if "kept-source" not in path.parts] == ["w"]
 
 

@@ -93,6 +93,12 @@ class Manifest(msgspec.Struct, frozen=True):
     aliases: dict[str, str] = {}
     variables: dict[str, str | None] = {}
 
+    @property
+    def is_plugin(self) -> bool:
+        """Whether `machine` names a plugin. For a typed class, it names the class that `codes` describes."""
+        titles = [recipe.title for recipe in self.codes.values()]
+        return self.machine is not None and (self.machine.is_called or self.machine.attribute not in titles)
+
     def key_of(self, fingerprint: str) -> str:
         """Return the key in `codes` for a code fingerprint from the log, which may be an alias of that key."""
         return self.aliases.get(fingerprint, fingerprint)
