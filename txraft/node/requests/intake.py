@@ -271,7 +271,7 @@ class Intake:
             self._proposals.meters.reads_refused += len(requests)
             raise
         has_lease = raft.memberships.current.read_lease_ms
-        may_answer = has_lease and isinstance(waiter, PortWaiter) and waiter.txraft_is_alone
+        may_answer = has_lease and needs_state and isinstance(waiter, PortWaiter) and waiter.txraft_is_alone
         if may_answer and self._single_reads.answer(raft, requests[0], waiter):
             return
         self._server.arm_flush()
