@@ -19,7 +19,7 @@ from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.machine_extras import Unfinished
 from txraft.node.requests.admission import BUDGET_US
 from txraft.typed.calls.methods import encode_call
-from txraft.typed.calls.wire import VERSION, Hello, encode
+from txraft.typed.calls.wire import VERSION, Hello
 from txraft.util.histogram import Histogram
 
 pytestmark = pytest.mark.gate
@@ -45,7 +45,7 @@ def numbers(calls):
 
 def as_of_0_8(client):
     """Let a client that has no connection yet greet its servers without `withdraws`."""
-    client.protocol._hello = encode(Hello(VERSION, True, packs=True, scouts=True))
+    client.protocol._hello = Hello(VERSION, True, packs=True, scouts=True)
     return client
 
 
