@@ -46,6 +46,20 @@ for folder in Path({str(tmp_path)!r}).rglob("kept-source"):
 
 
 @pytest.mark.full
+def test_the_old_code_replays_with_the_servers_decimal_context(start):
+    # Like an embedding program's setting, this one isn't repeated in the child.
+    top = """
+import decimal, sys
+if "txraft.deploy.source_archive.child" not in sys.modules:
+    decimal.getcontext().prec = 4
+"""
+    cluster = start(release("price = decimal.Decimal(1) / 3", top=top))
+    assert cluster.order() == {"0.3333"}
+    cluster.crash(release("price = 5"))
+    assert cluster.outcome() == KEPT
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("is_embedded", [False, True])
 def test_each_server_gives_the_old_results_until_the_switch(start, is_embedded):
     cluster = start(release(is_embedded=is_embedded, is_ordered=False), 3)
