@@ -50,7 +50,7 @@ def test_the_old_code_replays_with_the_servers_decimal_context(start):
     # Like an embedding program's setting, this one isn't repeated in the child.
     top = """
 import decimal, sys
-if "txraft.deploy.source_archive.child" not in sys.modules:
+if "raftcore" in sys.argv:
     decimal.getcontext().prec = 4
 """
     cluster = start(release("price = decimal.Decimal(1) / 3", top=top))
