@@ -27,7 +27,15 @@ from txraft.errors import ConfigError, NotLeader, Refusal
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
 from txraft.frontend.admission import COMMANDS, QUERIES, Charge, Late, Line, admission_of
 from txraft.net.origins import is_our_name, is_same_origin
-from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
+from txraft.typed.json.description import (
+    INTERNAL,
+    MachineInfo,
+    MethodInfo,
+    UnknownMethod,
+    describe_machine,
+    quoted,
+    suggestion,
+)
 from txraft.typed.json.identities import identity_of_values
 from txraft.typed.json.json_calls import InvalidArgument, WrongArguments, call_from_values, values_from_json
 from txraft.typed.json.json_values import dumps
@@ -60,7 +68,7 @@ def listen(
     :raises ConfigError: one of `parts` doesn't exist in the machine.
     """
     layout = layout_of(machine.running_class)
-    known = [name for name in (*layout.parts, *layout.methods) if name in layout.parts or "." in name][1:]
+    known = [*layout.parts][1:] + [name for name in layout.methods if "." in name and f".{INTERNAL}" not in name]
     for name in parts:
         if name not in known:
             raise ConfigError(f"api_parts: the class has no part or part's method {name}{suggestion(name, known)}")

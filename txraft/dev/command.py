@@ -269,9 +269,11 @@ def how_to_call_over_http(plugin: ClassPlugin, servers: Sequence[Server], tls_di
 def _method_names(plugin: ClassPlugin) -> list[str]:
     """Return the names of a typed class's methods, with the commands first, since they make the better examples."""
     from txraft.typed.calls.methods import is_command
+    from txraft.typed.json.description import INTERNAL
     from txraft.typed.versions.schemas import methods_of
 
-    return [method.__name__ for method in sorted(methods_of(plugin.machine), key=is_command, reverse=True)]
+    methods = sorted(methods_of(plugin.machine), key=is_command, reverse=True)
+    return [method.__name__ for method in methods if INTERNAL not in method.__name__]
 
 
 def handle_ctrl_c(reactor: Any, handle: Callable[[], None]) -> None:

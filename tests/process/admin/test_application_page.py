@@ -178,6 +178,15 @@ def test_the_page_follows_a_deployment_and_keeps_what_was_typed(tmp_path, stack)
     browser.shows(f"{row('deposit')} .json", "10")
 
 
+def test_a_part_is_shown_without_its_internal_methods(tmp_path, stack):
+    source = "from txraft.parts import Jobs\n\nclass Shop(Jobs[str]):\n    pass\n"
+    browser, server = stack.enter_context(chromium(tmp_path / "profile")), start(tmp_path, stack, source)
+    browser.open(server, "/application")
+    browser.shows("#groups", "claim_next")
+    assert "_txraft_" not in browser.text("#groups") + server.raftctl("call").stdout
+    assert "_txraft_claim" in get(server.metrics_port, "/metrics")[1]
+
+
 def test_the_key_value_store_gets_its_figures_and_its_address(tmp_path, stack):
     browser = stack.enter_context(chromium(tmp_path / "profile"))
     [server] = start_healthy(make_servers(tmp_path, *CALM, count=1), stack)

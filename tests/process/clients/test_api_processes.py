@@ -43,7 +43,7 @@ checks.positive_data_acceptance.expected-statuses = ["2xx", "400", "409", "422"]
 
 # These return tuples. Schemathesis 4.32 rewrites `prefixItems` in a response's schema, and then refuses its own result.
 [[operations]]
-include-path-regex = "/call/(rows|mails.claim_next|mails._txraft_(claim|jobs_of)|mails.finish_and_claim)$"
+include-path-regex = "/call/(rows|mails.claim_next|mails.finish_and_claim)$"
 enabled = false
 """
 

@@ -29,6 +29,9 @@ from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
 from txraft.typed.versions.schemas import ActiveVersion
 
+INTERNAL = "_txraft_"
+"""The prefix of the methods that only txraft's own clients call. They may change in any release, so they are hidden."""
+
 
 class UnknownMethod(Exception):
     """The active version has no command or query of this name. The message suggests similar names."""
@@ -165,7 +168,7 @@ def _describe(replica: TypedStateMachine) -> MachineInfo:
         for name in _in_source_order(part):
             # `counts` omits the active queries that this server's class has changed.
             is_served = (active is None or name in active) and part.full(name) in replica.counts
-            if is_served and not name.startswith(LEADER):
+            if is_served and not name.startswith((LEADER, INTERNAL)):
                 mark = version.marks.get(part.full(name), 0) if version else 0
                 method = _method(part, name, active[name].parameters if active else None, mark)
                 methods[part.full(name)] = attrs.evolve(method, modules=replica.user_modules)

@@ -19,9 +19,11 @@ export function showMethods(counts, about) {
     const title = group.querySelector("h2"), sum = (key) => rows.reduce((total, row) => total + row[key], 0);
     if (!title.textContent) group.open = !path || groups[0][0] !== "";
     write(title, path || "Own methods");
-    const facts = [count(rows.length, "method"), count(sum("calls"), "call"), count(sum("errors"), "error")];
+    // The calls that txraft's own clients make, such as a job worker's, count only towards the totals of their part.
+    const listed = rows.filter(({ name }) => !name.includes("_txraft_"));
+    const facts = [count(listed.length, "method"), count(sum("calls"), "call"), count(sum("errors"), "error")];
     write(group.querySelector("summary .quiet"), [path && about?.parts[path], ...facts].filter(Boolean).join(" · "));
-    showList(group.querySelector("ul"), rows, "row", ({ name }) => name, (item, row) => {
+    showList(group.querySelector("ul"), listed, "row", ({ name }) => name, (item, row) => {
       const method = described.get(row.name), source = JSON.stringify([Boolean(about), method]);
       if (madeFrom.get(item) !== source) item.replaceChildren(rowOf(row, method, about));
       madeFrom.set(item, source);
