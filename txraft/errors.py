@@ -376,6 +376,30 @@ class QueueFull(TxraftError):
     """A queue of `txraft.parts.Jobs` is full. No job was added."""
 
 
+class EventsLost(TxraftError):
+    """
+    A `txraft.parts.Feed` can't deliver the event after a number. Read the state again, and follow from there.
+
+    :ivar after: that number.
+    :ivar reason: `"dropped"` (beyond `max_events`, or by a migration), `"restored"` (a restore or a recovery may have
+        lost later events), `"unknown"` (the feed hasn't reached the number), or `"unreadable"` (by the client's class).
+    :ivar resume_after: the nearest number after which you can follow, if you accept the loss.
+    """
+
+    def __init__(
+        self, after: int, reason: Literal["dropped", "restored", "unknown", "unreadable"], resume_after: int
+    ) -> None:
+        problem = {
+            "dropped": f"the events after {after} are gone: the feed only has those after {resume_after}",
+            "restored": f"the events after {after} may be gone, because the cluster was restored or recovered",
+            "unknown": f"the feed has no event {after}: its last number is {resume_after}",
+            "unreadable": f"this client's class can't read event {resume_after} without loss",
+        }[reason]
+        action = "use the servers' class" if reason == "unreadable" else "read the state again, and follow from there"
+        super().__init__(f"{problem}; {action}")
+        self.after, self.reason, self.resume_after = after, reason, resume_after
+
+
 class TransferFailed(TxraftError):
     """A snapshot didn't reach another server. The message says why. It can be sent again."""
 

@@ -1,5 +1,5 @@
 """
-Ready-made state machines that you can use as attributes of your own: `Locks`, `Jobs`, `Schedule` and `Database`.
+Ready-made state machines to use as attributes of your own: `Locks`, `Jobs`, `Schedule`, `Feed` and `Database`.
 
 `Coordinator` combines the first three. What operators can do with a part is in its `admin` package.
 
@@ -12,12 +12,23 @@ The leases of locks and jobs expire by the cluster's elapsed time. Each holder a
 
 from typing import TYPE_CHECKING
 
-from txraft.errors import ConstraintError, DatabaseError, InvalidStatement, JobLost, LockLost, LockTimeout, QueueFull
+from txraft.errors import (
+    ConstraintError,
+    DatabaseError,
+    EventsLost,
+    InvalidStatement,
+    JobLost,
+    LockLost,
+    LockTimeout,
+    QueueFull,
+)
 from txraft.util.exports import export_on_demand
 
 if TYPE_CHECKING:
     from txraft.parts.coordinator import Coordinator
     from txraft.parts.database.state import Database
+    from txraft.parts.feed.following import Follower
+    from txraft.parts.feed.state import Feed
     from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Totals
     from txraft.parts.jobs.retries import GiveUp, RetryIn
     from txraft.parts.jobs.state import Jobs, on_failed
@@ -32,7 +43,10 @@ __all__ = [
     "Coordinator",
     "Database",
     "DatabaseError",
+    "EventsLost",
     "Failed",
+    "Feed",
+    "Follower",
     "GiveUp",
     "Hold",
     "Holder",
@@ -60,13 +74,18 @@ __all__ = [
 _REPLICATED = {
     "txraft.parts.coordinator": "Coordinator",
     "txraft.parts.database.state": "Database",
+    "txraft.parts.feed.state": "Feed",
     "txraft.parts.jobs.records": "Claimed Failed JobInfo QueueInfo Totals",
     "txraft.parts.jobs.retries": "GiveUp RetryIn",
     "txraft.parts.jobs.state": "Jobs on_failed",
     "txraft.parts.locks.state": "Holder LockInfo Locks Run",
     "txraft.parts.schedule.state": "Schedule ScheduleInfo Slot",
 }
-_OF_CLIENTS = {"txraft.parts.jobs.working": "Job Worker", "txraft.parts.locks.holding": "Hold"}
+_OF_CLIENTS = {
+    "txraft.parts.feed.following": "Follower",
+    "txraft.parts.jobs.working": "Job Worker",
+    "txraft.parts.locks.holding": "Hold",
+}
 
 # Imported on demand, because raftctl's commands in this package need no part, and a server needs no client. The parts
 # load together, so that a command which names another one doesn't import anything.

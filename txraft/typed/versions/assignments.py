@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from txraft.typed.model.parts import layout_of
 
-LIMITS, SET_LIMITS = ("max_jobs", "max_failed"), "set_limits"
+LIMITS, SET_LIMITS = ("max_jobs", "max_failed", "max_events"), "set_limits"
 """The attributes of txraft's own parts that a user configures, and the only method that assigns them."""
 
 DYNAMIC = "setattr", "getattr", "vars", "__dict__", "__init__", SET_LIMITS
