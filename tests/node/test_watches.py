@@ -11,7 +11,9 @@ from twisted.internet.task import Clock
 from txraft.errors import NotLeader
 from txraft.machine_extras import MachineExtras
 from txraft.node.local_server import Phase
+from txraft.node.requests.blocking_watches import BlockingWatches
 from txraft.node.requests.watches import CONFIRM_S, REST, SLICE_S, Watches
+from txraft.node.settings import NodeSettings
 
 
 class Server:
@@ -25,7 +27,9 @@ class Server:
         self.asked: list[bytes] = []
         self.raft = self.live = SimpleNamespace(applied_index=0)
         self.confirmations: list[Deferred[Any]] = []
-        self.watches = Watches(self, self.query, self.read, None, MachineExtras())  # type: ignore[arg-type]
+        self.settings, self.raft.role = NodeSettings(server_id="1"), None
+        blocking = BlockingWatches(self, MachineExtras(), None)
+        self.watches = Watches(self, self.query, self.read, None, MachineExtras(), blocking)
 
     def read(self) -> Deferred[Any]:
         self.confirmations.append(Deferred())

@@ -510,7 +510,7 @@ class Config:
     query_timeout: int = key(
         MILLISECONDS,
         "25000",
-        "How long a slow query of a machine with a Database may take, including the wait for a child process. If you "
+        "How long a slow SQL query or a slow watch may take in a child process, including the wait for one. If you "
         "raise it, also raise the clients' timeout, which is 30 s by default.",
     )
     max_sessions: int = key(

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
+from math import inf
 from typing import Any
 
 import attrs
@@ -58,6 +59,7 @@ class Run:
 
     :ivar index: the applied index of the state that the child process sees.
     :ivar seconds: how long the child has run.
+    :ivar work_s: how long the queries took in the child, without the fork; infinite if they didn't finish.
     :ivar stayed: for each waiter, how many of the periodic presence checks found its client still connected.
     """
 
@@ -72,6 +74,7 @@ class Run:
     index: int = 0
     began: float = 0.0
     seconds: float = 0.0
+    work_s: float = inf
 
 
 class SlowQueries:
@@ -106,6 +109,10 @@ class SlowQueries:
         self._check: IDelayedCall | None = None
         self.delivering: Run | None = None
 
+    @property
+    def can_fork(self) -> bool:
+        return self._forker is not None
+
     def finish(self, first: Unfinished, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
         """
         Complete a read in a forked child, after one of its queries was interrupted as too slow.
@@ -118,7 +125,14 @@ class SlowQueries:
             waiter.txraft_release()
 
         def work(limit_s: float) -> bytes:
-            return msgspec.msgpack.encode([machine.finish_query(each, limit_s) for each in requests])
+            began = self._clock.seconds()
+            answers = [machine.finish_query(each, limit_s) for each in requests]
+            return msgspec.msgpack.encode((answers, self._clock.seconds() - began))
+
+        def finished(result: bytes) -> None:
+            assert self.delivering is not None
+            answers, self.delivering.work_s = msgspec.msgpack.decode(result)
+            deliver(answers)
 
         def deliver(answers: Sequence[bytes | Exception]) -> None:
             seconds = self.delivering.seconds / len(requests) if self.delivering else 0.0
@@ -137,7 +151,7 @@ class SlowQueries:
             deliver([bytes(first)])
         else:
             done = with_presence(self.run(work, first.statement, tuple(requests)), partial(presence_of, waiter))
-            done.addCallback(msgspec.msgpack.decode).addCallbacks(deliver, failed)
+            done.addCallbacks(finished, failed)
 
     def run(self, work: Work, statement: str, key: Hashable = None, min_limit_s: float = 0) -> Deferred[bytes]:
         """

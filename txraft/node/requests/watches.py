@@ -12,7 +12,7 @@ the same answer form one watch, so a write that doesn't affect them costs the sa
 A slow query runs in a forked child, once for all its watches; see `txraft.node.requests.slow_queries`. After that, the
 query isn't run for a while, even if its clients ask again. So the number of forks doesn't grow with the number of
 writes. While the server has a `Diversion`, every query is treated as slow, but goes to the diversion instead of a
-child.
+child. For a query that is slow but can't be interrupted, see `txraft.node.requests.blocking_watches`.
 
 A server that has lost contact with the leader would watch an outdated state. So it regularly asks the leader for the
 read index, as for any read. If it gets no response, it fails all watches, and the clients move to another server.
@@ -35,8 +35,9 @@ from twisted.python.failure import Failure
 from txraft.errors import Refusal
 from txraft.machine_extras import MachineExtras, Unfinished
 from txraft.node.local_server import LocalServer, Phase
+from txraft.node.requests.blocking_watches import BlockingWatches
 from txraft.node.requests.reads import answer_of
-from txraft.node.requests.slow_queries import SlowQueries
+from txraft.node.requests.slow_queries import Run, SlowQueries
 from txraft.node.requests.wait_queues import WaitQueue
 from txraft.util.presence import Presence, with_presence
 from txraft.util.slices import in_slices
@@ -113,6 +114,7 @@ class Watches:
         read: Callable[[], Deferred[Any]],
         slow_queries: SlowQueries,
         extras: MachineExtras,
+        blocking: BlockingWatches,
     ) -> None:
         """:param read: fires when this server's state is current, and fails like `RaftNode.read`."""
         self._server = server
@@ -124,6 +126,7 @@ class Watches:
         self._asleep: dict[Hashable, _Watch] = {}
         self._slow_queries = slow_queries
         self._extras = extras
+        self.blocking = blocking
         self._is_typed = extras.running_class is not None
         self._slow: dict[bytes, _Slow] = {}
         self._evaluation: IDelayedCall | None = None
@@ -158,8 +161,13 @@ class Watches:
             self._shared_index = raft.applied_index
             self._shared_bytes = 0
             self._shared_until = now + SHARED_S
+        if (unfinished := self.blocking.for_child(request)) is not None:
+            return unfinished
         count = self._extras.txraft_volatile_queries
-        answer = self._query(request)
+        try:
+            answer = self._query(request)
+        finally:
+            self.blocking.record_run(request, now, self._clock.seconds())
         if type(answer) in _IMMUTABLE:
             if self._extras.txraft_volatile_queries != count:
                 self._volatile.add(request)
@@ -173,7 +181,11 @@ class Watches:
 
         The caller can then pass the index to `wait`, and skip the watch's first read. For a slow query, that would cost
         a fork. A typed query that reads a clock would have a new answer each time, although nothing has changed.
+
+        For a query that is held (see `BlockingWatches`), return 0, so that the watch starts by waiting.
         """
+        if self.blocking.is_held(request):
+            return 0
         raft, shared = self._server.raft, self._shared.get(request)
         is_unchanged = self._is_typed and raft is not None and raft.applied_index == self._shared_index
         if is_unchanged and shared is not None and not is_news(shared):
@@ -194,7 +206,7 @@ class Watches:
             return None
         if request not in self._slow:
             self._slow[request] = _Slow()
-            self._pause_query(request, run.seconds)
+            self._pause_query(request, run)
         self._slow[request].update(answer, run.index)
         return run.index
 
@@ -283,6 +295,9 @@ class Watches:
             watch.check()
         elif watch.request in self._slow:
             self._add(self.waiting.pop(watch.key))
+        elif self.blocking.is_held(watch.request):
+            self._slow[watch.request] = _Slow({watch.key: self.waiting.pop(watch.key)})
+            self._pause_query(watch.request, None)
         elif (diversion := self._server.diversion) is not None and self._server.diverts_reads:
             done = self._begin_slow(watch, applied_index)
             try:
@@ -357,9 +372,9 @@ class Watches:
             return
         run = self._slow_queries.delivering
         answer = outcome.value if isinstance(outcome, Failure) else outcome
-        index, seconds = (run.index, run.seconds) if run is not None else (first_index, 0.0)
+        index = run.index if run is not None else first_index
         slow.update(answer, index)
-        self._pause_query(request, seconds)
+        self._pause_query(request, run)
         in_slices(self._clock, self._deliver(slow, answer, index))
 
     def _deliver(self, slow: _Slow, answer: object, index: int) -> Iterator[None]:
@@ -374,7 +389,10 @@ class Watches:
                     watch.index = index
                 yield
 
-    def _pause_query(self, request: bytes, seconds: float) -> None:
+    def _pause_query(self, request: bytes, run: Run | None) -> None:
+        if run is not None:
+            self.blocking.record_child_run(request, run.work_s)
+        seconds = run.seconds if run is not None else 0.0
         rest_s = DIVERTED_REST_S if self._server.diverts_reads else max(MIN_SLOW_REST_S, REST * seconds)
         self._slow[request].rest = self._clock.callLater(rest_s, self._wake, request)
 
