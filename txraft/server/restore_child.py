@@ -85,6 +85,23 @@ def main() -> NoReturn:
     child.main(_RestoreChild)
 
 
+def isolate(scratch: str, max_memory_bytes: int) -> None:
+    """Confine this process to `scratch`, and limit its memory. :raises Skipped: this system can't confine it."""
+    os.environ["TMPDIR"] = scratch
+    try:
+        # If memory runs out anyway, the kernel must kill this process, and not the server.
+        Path("/proc/self/oom_score_adj").write_text("1000")
+        confine(scratch)
+    except OSError as error:
+        raise Skipped(
+            f"this system can't keep its writes from the server's files ({error.strerror}); that needs Linux with "
+            "Landlock, on x86-64 or ARM64"
+        ) from None
+    limit, ceiling = resource.getrlimit(resource.RLIMIT_DATA)
+    if not 0 <= limit < max_memory_bytes:
+        resource.setrlimit(resource.RLIMIT_DATA, (max_memory_bytes, ceiling))
+
+
 class _RestoreChild(child.ReplayChild):
     _has_c_code = False
     """Whether the plugin has loaded C code or a program that the overlay doesn't cover."""
@@ -93,7 +110,10 @@ class _RestoreChild(child.ReplayChild):
 
     def work(self) -> None:
         trial = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Trial)
-        self._isolate(trial.max_memory_bytes)
+        os.mkdir(self._scratch, 0o700)
+        isolate(self._scratch, trial.max_memory_bytes)
+        Overlay(self._scratch).install()
+        sys.addaudithook(self._audit)
         self._begin("it was imported")
         machine = build_with(plugin_of(resolve(trial.plugin), trial.plugin.attribute), trial.options)
         lacked = lacked_setup(machine, trial.setup)
@@ -105,24 +125,6 @@ class _RestoreChild(child.ReplayChild):
         except FatalError as error:
             outcome = self._judge(error, machine, lacked)
         self._send(Kind.END, msgspec.msgpack.encode(outcome))
-
-    def _isolate(self, max_memory_bytes: int) -> None:
-        os.mkdir(self._scratch, 0o700)
-        os.environ["TMPDIR"] = self._scratch
-        try:
-            # If memory runs out anyway, the kernel must kill this process, and not the server.
-            Path("/proc/self/oom_score_adj").write_text("1000")
-            confine(self._scratch)
-        except OSError as error:
-            raise Skipped(
-                f"this system can't keep its writes from the server's files ({error.strerror}); that needs Linux with "
-                "Landlock, on x86-64 or ARM64"
-            ) from None
-        limit, ceiling = resource.getrlimit(resource.RLIMIT_DATA)
-        if not 0 <= limit < max_memory_bytes:
-            resource.setrlimit(resource.RLIMIT_DATA, (max_memory_bytes, ceiling))
-        Overlay(self._scratch).install()
-        sys.addaudithook(self._audit)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         # Only the import of an extension module has a path. Of Python's own, only the dbm modules open files unnoticed.

@@ -289,6 +289,18 @@ class LogArchive:
                 yield run.starting_at(first_index).before(head[0] + 1)
                 first_index = run.last_index + 1
 
+    def last_entry(self) -> tuple[int, int]:
+        """Return the index and the term of the log's last entry, which may be uncommitted; (0, 0) if it's empty."""
+        for segment in reversed(self.look().segments):
+            records = _records(segment.header, self.read(segment), layout.HEADER_BYTES)
+            for run in deque((run for runs, _, _ in records for run in runs), maxlen=1):
+                return run.last_index, run.term
+        return 0, 0
+
+    def read(self, segment: ArchivedSegment) -> bytes:
+        """Return the content of a segment's file; empty if the server has deleted it."""
+        return _read_first_intact(segment.paths, self._content) or b""
+
     def _committed_runs(
         self, segments: list[ArchivedSegment], head: tuple[int, int], first_index: int
     ) -> Iterator[EntryRun]:
@@ -309,7 +321,7 @@ class LogArchive:
                 # A snapshot has replaced the pending entries, or a missing record may have replaced them.
                 pending.clear()
             checksum = segment.header.previous_checksum
-            data = _read_first_intact(segment.paths, self._content) or b""
+            data = self.read(segment)
             for record in _records(segment.header, data, _seek(segment.header, data, first_index)):
                 runs, commit_index, checksum = record
                 _replace(pending, runs)

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 import attrs
 from zope.interface import implementer
 
+from txraft.errors import TxraftError
 from txraft.storage.files import FileSystem, IFileSystem, OpenFile
 from txraft.util.system import IS_WINDOWS, pwd
 
@@ -50,13 +51,7 @@ def owner_of(path: str) -> User | None:
     if found.st_uid == 0:
         return None
     try:
-        entry = pwd.getpwuid(found.st_uid)
-        owner = User(entry.pw_uid, entry.pw_gid, tuple(os.getgrouplist(entry.pw_name, entry.pw_gid)))
-    except KeyError:
-        # A container's user often has no passwd entry.
-        owner = User(found.st_uid, found.st_gid)
-    try:
-        with acting_as(owner):
+        with acting_as(owner := _user_of(found)):
             os.stat(path)
     except OSError as error:
         # For example, a Docker volume, whose parent directories only root can access.
@@ -66,6 +61,33 @@ def owner_of(path: str) -> User | None:
         )
         return None
     return owner
+
+
+def _user_of(file: os.stat_result) -> User:
+    try:
+        entry = pwd.getpwuid(file.st_uid)
+        return User(entry.pw_uid, entry.pw_gid, tuple(os.getgrouplist(entry.pw_name, entry.pw_gid)))
+    except KeyError:
+        # A container's user often has no passwd entry.
+        return User(file.st_uid, file.st_gid)
+
+
+def become_owner(data_dir: str, core_map_file: str) -> None:
+    """
+    Make this process and its children run as the owner of a data directory, for good, before they run code from it.
+
+    :raises TxraftError: this process belongs to neither that user nor root.
+    """
+    # A volume may belong to root, and only its files to the server's user.
+    found = next((each for each in map(os.lstat, (os.path.realpath(data_dir), core_map_file)) if each.st_uid), None)
+    if (uid := found.st_uid if found else 0) == os.geteuid():
+        return
+    if found is None or os.geteuid() != 0:
+        raise TxraftError(f"{data_dir} belongs to user {uid}, and its code may run only as that user; use sudo")
+    owner = _user_of(found)
+    os.setgroups(owner.groups)
+    os.setgid(owner.gid)
+    os.setuid(owner.uid)
 
 
 @functools.cache

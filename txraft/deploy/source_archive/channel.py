@@ -7,7 +7,7 @@ piece of each of those three. The child sends the new snapshot as `SESSIONS` and
 
 A *directed* child, which the server controls step by step, receives the snapshot in the same way. After that, each
 answer to `NEXT` is an instruction: apply `RUNS`, send a `DIGEST`, or `SAVE` the state as `SESSIONS` and `CHUNK`. See
-`txraft.server.history`.
+`txraft.server.history`. `OUTCOMES` and `REPORT` belong to `txraft.server.rehearsal.child`.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ class Kind(enum.IntEnum):
     FAILED = 8
     DIGEST = 9
     SAVE = 10
+    OUTCOMES = 11
+    REPORT = 12
 
 
 class Job(msgspec.Struct):

@@ -124,6 +124,7 @@ class ReplayPlan:
     log, and the state hashes (digests) that verify the result.
 
     :param progress: called with the index of each entry that was read.
+    :param start: the snapshot to start from. By default, it is the last one before the requested state.
     :ivar meta: the metadata of the backup.
     :ivar entry: the first log entry after the backup's end, to show to the operator; None if this server lacks it.
     :ivar checkpoints: the state hashes to verify, in log order. All but the last lie before the backup's end.
@@ -132,10 +133,16 @@ class ReplayPlan:
     :raises Refused: the snapshots and log entries that this server has kept can't produce the requested state.
     """
 
-    def __init__(self, archive: LogArchive, request: RestoreRequest, progress: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        archive: LogArchive,
+        request: RestoreRequest,
+        progress: Callable[[int], None],
+        start: ArchivedFile | None = None,
+    ) -> None:
         self._archive, self._request, self._found = archive, request, archive.look()
         self.index = request.index if request.index is not None else self._index_at(request.time_ms or 0)
-        self.start = _start_for(self._found, self.index, request)
+        self.start = start or _start_for(self._found, self.index, request)
         snapshot = self.start if isinstance(self.start, ArchivedSnapshot) else None
         self.meta = snapshot.snapshot.meta if snapshot else request.meta
         self.ranges = [LogRange(snapshot.code if snapshot else None, self.start.index + 1)]

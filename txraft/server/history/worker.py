@@ -12,7 +12,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -23,7 +23,7 @@ from txraft.deploy.replay.replay_job import ReplayRequest
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Archive, ArchiveFolder
 from txraft.deploy.source_archive.channel import Job, Kind
-from txraft.deploy.source_archive.child import join_parent
+from txraft.deploy.source_archive.child import ReplayChild, join_parent
 from txraft.deploy.source_archive.process import Child
 from txraft.errors import StorageError
 from txraft.server.history.replay_plan import Refused, ReplayPlan, code_in
@@ -54,7 +54,7 @@ def main() -> None:
 
 class _RestoreWorker:
     """
-    Makes one backup of an earlier state by replaying the log. It reports progress, and stops before the disk is full.
+    Makes one backup of an earlier state by replaying the log, and reports its progress to the server.
 
     :ivar facts: the first and last log index of the replay, once known. Each progress report and the result include
         them.
@@ -63,44 +63,74 @@ class _RestoreWorker:
     def __init__(self, connection: socket.socket, task: Task, scratch: str) -> None:
         self._connection, self._task, self._scratch = connection, task, scratch
         self._archive = LogArchive(FileSystem(), task.paths, code_in)
-        self._syncs = Syncs(self._archive.files, task.fsync)
         self.facts: dict[str, Any] = {}
-        self._step, self._report_at = "", 0.0
 
     def work(self) -> dict[str, Any]:
         request = self._task.request
         os.makedirs(os.path.dirname(self._scratch), 0o700, exist_ok=True)
         os.mkdir(self._scratch, 0o700)
-        plan = ReplayPlan(self._archive, request, lambda index: self._report_progress("reading the log", index))
+        children = ChildReplays(self._archive, self._task, self._scratch, self._send_progress, ChildReplica)
+        plan = ReplayPlan(self._archive, request, lambda index: children.report_progress("reading the log", index))
         if plan.entry is not None:
             channel.send(self._connection, Kind.RUNS, next(channel.encode_runs([plan.entry])))
-        # Space is needed for the backup, and for the working copy of a database.
-        self._require_space(2 * plan.start.size)
-        replayer = Replayer(
-            self._archive, request, plan, self._replicas, self._scratch, self._create, self._report_progress
-        )
+        replayer = children.replayer(plan)
         self.facts |= {"first_index": plan.start.index, "last_index": replayer.last_index}
         replayer.run()
         proof = {"verified_index": replayer.verified_index, "proved_index": replayer.proved_index}
         return {"state": "ready", **proof, "problem": replayer.problem}
 
-    def _report_progress(self, step: str, index: int) -> None:
+    def _send_progress(self, step: str, index: int) -> None:
+        progress = self.facts | {"state": "running", "step": step, "index": index}
+        channel.send(self._connection, Kind.CHUNK, msgspec.msgpack.encode(progress))
+
+
+def require_space(needed_bytes: Mapping[str, int], size: int = 0) -> None:
+    """:raises StorageError: writing `size` bytes would leave less than `needed_bytes` free in a directory."""
+    for directory, needed in needed_bytes.items():
+        if (free := FileSystem().free_bytes(directory)) < needed + size:
+            raise StorageError(
+                f"{directory} has {free:,} free bytes, but the server and this replay need {needed + size:,}; free "
+                "some space there"
+            )
+
+
+class ChildReplays:
+    """
+    Provides a `Replayer` with child processes and temporary files, and stops it before the disk is full.
+
+    :param show: called with the current step and log index, at most every `PROGRESS_S` within a step.
+    :param replica: called like `ChildReplica`.
+    """
+
+    def __init__(
+        self,
+        archive: LogArchive,
+        task: Task,
+        scratch: str,
+        show: Callable[[str, int], None],
+        replica: Callable[..., ChildReplica],
+    ) -> None:
+        self._archive, self._task, self._scratch, self._show, self._replica = archive, task, scratch, show, replica
+        self._syncs = Syncs(archive.files, task.fsync)
+        self._step, self._report_at = "", 0.0
+
+    def replayer(self, plan: ReplayPlan) -> Replayer:
+        """Return the replayer of a plan. :raises StorageError: the disk is too full."""
+        # Space is needed for the backup, and for the working copy of a database.
+        require_space(self._task.needed_bytes, 2 * plan.start.size)
+        return Replayer(
+            self._archive, self._task.request, plan, self.replicas, self._scratch, self.create, self.report_progress
+        )
+
+    def report_progress(self, step: str, index: int) -> None:
         if step != self._step or time.monotonic() >= self._report_at:
             self._step, self._report_at = step, time.monotonic() + PROGRESS_S
-            self._require_space()
-            progress = self.facts | {"state": "running", "step": step, "index": index}
-            channel.send(self._connection, Kind.CHUNK, msgspec.msgpack.encode(progress))
+            require_space(self._task.needed_bytes)
+            self._show(step, index)
 
-    def _require_space(self, size: int = 0) -> None:
-        for directory, needed in self._task.needed_bytes.items():
-            if (free := self._archive.files.free_bytes(directory)) < needed + size:
-                raise StorageError(
-                    f"{directory} has {free:,} free bytes, but the server and this replay need {needed + size:,}; free "
-                    "some space there"
-                )
-
-    def _create(self, path: str, meta: SnapshotMeta) -> SnapshotFileWriter:
-        return SnapshotFileWriter(self._archive.files, self._syncs, path, meta, lambda *_: self._require_space())
+    def create(self, path: str, meta: SnapshotMeta) -> SnapshotFileWriter:
+        needed_bytes = self._task.needed_bytes
+        return SnapshotFileWriter(self._archive.files, self._syncs, path, meta, lambda *_: require_space(needed_bytes))
 
     def _source_archives(self) -> list[Archive]:
         found = ArchiveFolder(self._task.paths.data_dir, self._syncs).load()[0]
@@ -109,41 +139,47 @@ class _RestoreWorker:
                 found.append(Archive(each.paths[-1], 0, "", archives.read(each.paths[-1])[0].sources))
         return found
 
-    def _replicas(self, code: Activate | None, following: Activate | None) -> list[_Replica]:
+    def replicas(self, code: Activate | None, following: Activate | None) -> list[ChildReplica]:
         if code is None:
-            return [_Replica(self._task, Activate("", {}, 0), "", self._scratch)] if self._task.installed else []
+            return [self._replica(self._task, Activate("", {}, 0), "", self._scratch)] if self._task.installed else []
         # A migration ends while the old code is active, and only the new code's archive has both classes.
         fitting = [copy for copy in self._source_archives() if copy.has(code)]
         fitting.sort(key=lambda copy: following is None or not copy.has(following))
-        return [_Replica(self._task, code, copy.path, self._scratch) for copy in fitting]
+        return [self._replica(self._task, code, copy.path, self._scratch) for copy in fitting]
 
 
-class _Replica:
+class ChildReplica:
     """Controls a local child process that replays log entries for a backup. The child is idle between calls."""
+
+    program = ReplayChild.__module__
 
     def __init__(self, task: Task, code: Activate, copy: str, scratch: str) -> None:
         self._task, self._code, self._installed = task, code, None if copy else task.installed
-        self._child = Child(copy, os.path.join(scratch, "child"), sys.path, task.silence_s)
+        self._child = Child(copy, os.path.join(scratch, "child"), sys.path, task.silence_s, self.program)
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
         # Ignore different library versions. The digests will show whether they matter.
         replay = ReplayRequest(
             self._code, reader.outline() if reader else None, self._task.request.meta, ignores_libraries=True
         )
-        self._child.start(Job(self._code, replay, is_directed=True, installed=self._installed))
+        self._start(Job(self._code, replay, is_directed=True, installed=self._installed))
         self._child.receive()
         if reader is not None:
             self._send(Kind.SESSIONS, [*reader.sessions(), None])
             self._send(Kind.CHUNK, iter(reader.next_chunk, None))
             self._send(Kind.CHUNK, [None])
 
+    def _start(self, job: Job) -> None:
+        self._child.start(job)
+
     def _send(self, kind: Kind, pieces: Iterable[bytes | None]) -> None:
         for piece in pieces:
             self._child.send(kind, piece)
             self._child.receive()
 
-    def _ask(self, kind: Kind) -> Iterator[tuple[Kind, bytes]]:
-        self._child.send(kind, b"")
+    def ask(self, kind: Kind, data: bytes = b"") -> Iterator[tuple[Kind, bytes]]:
+        """Send the child an instruction, and yield the frames of its answer."""
+        self._child.send(kind, data)
         while (frame := self._child.receive())[0] is not Kind.NEXT:
             yield frame
 
@@ -151,11 +187,11 @@ class _Replica:
         self._send(Kind.RUNS, channel.encode_runs(runs))
 
     def digest(self) -> DigestReport:
-        [(_, data)] = self._ask(Kind.DIGEST)
+        [(_, data)] = self.ask(Kind.DIGEST)
         return msgspec.msgpack.decode(data, type=DigestReport)
 
     def save(self, writer: SnapshotFileWriter) -> None:
-        for kind, data in self._ask(Kind.SAVE):
+        for kind, data in self.ask(Kind.SAVE):
             (writer.write_sessions if kind is Kind.SESSIONS else writer.write)(data)
 
     def close(self) -> None:
