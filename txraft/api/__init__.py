@@ -8,6 +8,7 @@ The HTTP API for typed machines, served on `api_port`. `docs/http.md` describes 
 - `port`: authentication, authorization and routing.
 - `arguments`: extracts a request's arguments and its idempotency key.
 - `answers`: converts outcomes to responses, and watches to server-sent events.
+- `feeds`: serves a `Feed` as server-sent events.
 - `problems`: error responses in the format of RFC 9457.
 - `openapi`: generates the OpenAPI document.
 

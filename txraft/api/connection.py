@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from twisted.web import http
 from zope.interface import implementer
 
-from txraft.api.exchange import BaseExchange
+from txraft.api.exchange import FEEDS, LAST_EVENT_ID, BaseExchange
 from txraft.api.parsing import MAX_HEAD_BYTES, Request, take_head
 from txraft.api.problems import MEDIA_TYPE, Kind, Problem
 from txraft.errors import Quarantined, Stopped
@@ -109,6 +109,7 @@ class Exchange(BaseExchange):
         self.connection, self.server = connection, connection.host
         self.method, self.uri, self.headers = request.method, request.uri, request.headers
         self.body, self._has_chunks = b"".join(request.pieces), request.is_http_1_1
+        self._is_feed = self.uri.startswith(FEEDS) and self.method == b"GET"
 
     @property
     def is_behind(self) -> bool:
@@ -151,6 +152,11 @@ class Exchange(BaseExchange):
         if self.is_streaming:
             self.send_event(b"event: problem\ndata: %b\n\n" % body)
             self.end_stream()
+        elif self._is_feed and status >= 503:
+            # After an error status, `EventSource` would never reconnect. Some clients forget an id that isn't repeated.
+            last_id = self.headers.get(LAST_EVENT_ID, [b""])[0]
+            self.send_event(b"retry: 1000\n%b\n" % (b"id: %b\n" % last_id if last_id.isdigit() else b""))
+            self.respond(body)
         elif self.may_have_run and status not in _MAY_HAVE_RUN_STATUSES:
             why = f"a server may have executed the command, and a retry failed with status {status}"
             self.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
@@ -163,10 +169,15 @@ class Exchange(BaseExchange):
         """
         Send a watch result as an event, unless it equals the previous one.
 
-        A watch that resumes at another server starts with the current result, which the client may already have.
+        A watch that resumes at another server starts with the current result, which the client may already have. A feed
+        resumes after the last id that was sent.
         """
         self.waiting = None
-        if result != self._last_result:
+        if self._is_feed:
+            if result:
+                self.headers[LAST_EVENT_ID] = [(b"\n" + result).rpartition(b"\nid: ")[2].partition(b"\n")[0]]
+                self.send_event(result)
+        elif result != self._last_result:
             self._last_result = result
             self.send_event(b"data: %b\n\n" % result)
         if self.connection.has_half_closed:

@@ -12,6 +12,9 @@ from txraft.frontend import Host, User
 from txraft.frontend.admission import Line
 from txraft.util.presence import Presence
 
+FEEDS = b"/feeds/"
+LAST_EVENT_ID = b"Last-Event-Id"
+
 _log = Logger()
 
 
@@ -105,5 +108,5 @@ class BaseExchange:
         raise NotImplementedError
 
     def send_result(self, result: bytes) -> None:
-        """Send a result of a watch."""
+        """Send a result of a watch. For a feed, `result` is any number of complete server-sent events."""
         raise NotImplementedError

@@ -19,7 +19,8 @@ from urllib.parse import unquote
 from txraft.api.answers import SLICE_S, Answer, Watch
 from txraft.api.arguments import arguments_of, identity_of, key_of
 from txraft.api.connection import TICK_S, Exchange, HttpConnection
-from txraft.api.exchange import BaseExchange
+from txraft.api.exchange import FEEDS, BaseExchange
+from txraft.api.feeds import FeedStream
 from txraft.api.openapi import document
 from txraft.api.passing import Receiver, StandbyForwarder
 from txraft.api.problems import Kind, Problem
@@ -242,6 +243,9 @@ class Api:
             except (UnknownMethod, WrongArguments) as error:
                 self._reject_if_already_run(exchange, user, error)
                 raise
+        elif path.startswith(FEEDS):
+            describe = partial(self._describe, exchange.parts)
+            FeedStream(exchange, unquote(path.removeprefix(FEEDS)), describe, user, self._later).follow(query)
         elif path != b"/openapi.json":
             why = f"unknown path {quoted(path.decode('latin-1'))}; call /call/NAME, and see /openapi.json for the names"
             raise Problem(Kind.NOT_FOUND, why)

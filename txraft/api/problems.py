@@ -36,6 +36,7 @@ class Kind(enum.Enum):
     TOO_SLOW = 408, "The request didn't arrive in time"
     RAISED = 409, "The method has run, and raised an exception"
     ANSWER_NOT_KEPT = 410, "The command was executed before, and its answer is gone"
+    EVENTS_LOST = 410, "The feed doesn't have the events after this number"
     TOO_LARGE = 413, "The request is too large"
     NOT_JSON = 415, "The body must be JSON"
     KEY_REUSED = 422, "Another command with this idempotency key has run"

@@ -23,7 +23,7 @@ from txraft.typed.calls.narrowing import METHODS
 from txraft.typed.json.json_forms import holds_secret
 from txraft.typed.json.json_models import parser_of
 from txraft.typed.json.json_values import dumps, printable, readable
-from txraft.typed.model.parts import LEADER, Part, layout_of
+from txraft.typed.model.parts import LEADER, Part, full_name, layout_of
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
@@ -31,6 +31,8 @@ from txraft.typed.versions.schemas import ActiveVersion
 
 INTERNAL = "_txraft_"
 """The prefix of the methods that only txraft's own clients call. They may change in any release, so they are hidden."""
+_FEED = "_txraft_page"
+"""The method by which a `Feed` is recognized, without importing its class."""
 
 
 class UnknownMethod(Exception):
@@ -123,6 +125,7 @@ class MachineInfo:
     :ivar version: the active version, or 0 if there is none yet. The methods are then those of this server's class.
     :ivar methods: the methods by name, in source order, with the parts' methods last.
     :ivar parts: the name of each active part's class, by path.
+    :ivar feeds: the event type of each active `Feed`, by path.
     """
 
     name: str
@@ -130,6 +133,11 @@ class MachineInfo:
     version: int
     methods: dict[str, MethodInfo]
     parts: dict[str, str]
+    feeds: dict[str, Any]
+
+    def feeds_among(self, methods: Collection[str]) -> dict[str, Any]:
+        """Return the `feeds` that a caller of these methods may follow: those whose `read` is included."""
+        return {path: kind for path, kind in self.feeds.items() if full_name(path, "read") in methods}
 
     def method(self, name: str, among: Iterable[str] | None = None) -> MethodInfo:
         """
@@ -173,7 +181,9 @@ def _describe(replica: TypedStateMachine) -> MachineInfo:
                 method = _method(part, name, active[name].parameters if active else None, mark)
                 methods[part.full(name)] = attrs.evolve(method, modules=replica.user_modules)
     classes = {path: part.machine.__name__ for path, part in parts.items() if path}
-    return MachineInfo(class_of(kind).__name__, own_doc(class_of(kind)), replica.version_in_force, methods, classes)
+    feeds = {path: part.attributes["_events"].__args__[0] for path, part in parts.items() if _FEED in part.methods}
+    root = class_of(kind)
+    return MachineInfo(root.__name__, own_doc(root), replica.version_in_force, methods, classes, feeds)
 
 
 def _in_source_order(part: Part) -> list[str]:
