@@ -107,6 +107,7 @@ class Screen:
     """
 
     if_interrupted = "Interrupted. If you asked for a change, it may still happen: see `raftctl members`."
+    json_indent: int | None = 2
 
     def __init__(
         self, out: TextIO, err: TextIO, is_json: bool = False, seconds: Callable[[], float] = time.monotonic
@@ -120,7 +121,7 @@ class Screen:
     def answer(self, answer: Answer, lines: Sequence[str]) -> None:
         """Print `answer` as JSON if the user asked for JSON, else print `lines`."""
         self.progress.end()
-        text = json.dumps(answer, indent=2) if self._is_json else "\n".join(lines)
+        text = json.dumps(answer, indent=self.json_indent) if self._is_json else "\n".join(lines)
         print(text, file=self._out, flush=True)
 
     def line(self, text: str) -> None:

@@ -30,6 +30,7 @@ Methods = TypedDict(
         "doc": str,
         "version": Index,
         "parts": Annotated[dict[str, str], about("the class of each part, by path")],
+        "feeds": Annotated[list[str], about("the paths of the parts that are feeds")],
         "methods": list[Method],
         "$defs": dict[str, Any],
     },

@@ -104,6 +104,7 @@ class Application:
             "doc": about.doc,
             "version": about.version,
             "parts": about.parts,
+            "feeds": [*about.feeds],
             "methods": methods,
             "$defs": schemas.components,
         }

@@ -1,0 +1,63 @@
+"""`raftctl follow` on simulated servers."""
+
+import json
+
+import pytest
+from twisted.internet.task import deferLater
+
+from tests.support.typed_site import Site
+from txraft import Machine, command
+from txraft.parts import Feed, Jobs
+
+
+class Board(Machine):
+    notes: Feed[list[str]] = Feed(max_events=3)
+    mails: Jobs[str]
+
+    @command
+    def post(self, text: str) -> None:
+        self.notes.append([text])
+
+
+@pytest.fixture
+def site(monkeypatch):
+    site = Site(monkeypatch, Board)
+    site.run = lambda seconds: site.servers.result(deferLater(site.cluster.clock, seconds))
+    site.post = lambda *texts: [site.raftctl(f"call post '{each}'") for each in texts]
+    return site
+
+
+@pytest.mark.gate
+def test_each_later_event_is_one_line_until_ctrl_c(site):
+    site.post("a")
+    (present, out, err), (past, json_out, _) = site.begin("follow notes"), site.begin("follow notes --after 0 --json")
+    site.run(1)
+    site.post("b\n\x1b\x9bé", "c")
+    site.run(1)
+    present.cancel(), past.cancel()
+    assert (site.servers.result(present, 1), site.servers.result(past, 1), err.getvalue()) == (0, 0, "")
+    assert out.getvalue() == '2 ["b\\n\\u001b\\u009bé"]\n3 ["c"]\n'
+    lines = [json.loads(line) for line in json_out.getvalue().splitlines()]
+    assert lines == [{"number": number, "event": [text]} for number, text in enumerate(["a", "b\n\x1b\x9bé", "c"], 1)]
+
+
+@pytest.mark.full
+def test_lost_events_and_wrong_names_are_errors(site):
+    site.post(*"abcd")
+    status, out, err = site.raftctl("follow notes --after 0 --json")
+    assert (status, json.loads(out)["error"]["exception"], "\n" in out) == (1, "EventsLost", False)
+    assert "the events after 0 are gone" in err and "--after 1" in err
+    for name in "mails", "post", "":
+        status, out, err = site.raftctl(f"follow {name}")
+        assert (status, out, f'Board has no feed "{name}"' in err, "notes" in err) == (2, "", True, True), err
+
+
+@pytest.mark.full
+def test_an_outage_ends_it_with_the_number_to_continue_from(site):
+    site.post("a")
+    running, out, err = site.begin("follow notes")
+    site.run(1)
+    for node in site.leader, site.other:
+        site.cluster.crash(node.settings.server_id)
+    assert (site.servers.result(running, 120), out.getvalue()) == (1, "")
+    assert err.getvalue().endswith("To continue without a gap, add --after 1.\n")

@@ -1,0 +1,79 @@
+"""`raftctl follow`: print the events of a `Feed`. The servers convert them to JSON, so it doesn't need the class."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import CancelledError
+
+from txraft.admin.cli import connection
+from txraft.admin.cli.screen import Screen
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import problem_in
+from txraft.admin.problems import BadArgument
+from txraft.errors import TxraftError
+from txraft.typed.json.description import quoted, suggestion
+from txraft.typed.json.json_values import printable
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Print each event of a Feed once and in order, as one line with its number and its JSON, until Ctrl-C. With "
+        '--json, a line is {"number": ..., "event": ...}. If the next event is gone, the exit status is 1.'
+    )
+    parser.epilog = "Example: raftctl follow changes --after 1200"
+    parser.add_argument("feed", nargs="?", default="", metavar="FEED", help="the feed's attribute in your class")
+    parser.add_argument("--after", type=_number, metavar="N", help="start after this event (default: the present)")
+    connection.add_arguments(parser)
+
+
+def _number(text: str) -> int:
+    if not text.isdecimal() or int(text) > 2**53:
+        raise argparse.ArgumentTypeError(f"{quoted(text)} isn't the number of an event; 0 is the feed's beginning")
+    return int(text)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run `raftctl follow`. Return the exit status: 0 after Ctrl-C, 1 after a failure, 2 if there is no such feed."""
+
+    async def work(client: AdminClient, screen: Screen) -> int:
+        screen.json_indent = None  # An error is one line, too.
+        about = await client.methods()
+        feeds = about.get("feeds", [])
+        if options.feed not in feeds:
+            advice = suggestion(options.feed, feeds) or "; `raftctl call` lists its parts"
+            screen.failed(BadArgument(f"{about['name']} has no feed {quoted(options.feed)}{advice}", ""))
+            return 2
+        try:
+            await _follow(client, screen, options)
+        except CancelledError:
+            return 0
+        except TxraftError as error:
+            screen.failed(error)
+            facts: Any = problem_in(error).facts
+            if facts.get("exception") == "EventsLost":
+                screen.say(f"To accept the loss, add --after {json.loads(facts['attributes_json'])['resume_after']}.")
+            elif options.after is not None:
+                screen.say(f"To continue without a gap, add --after {options.after}.")
+        return 1
+
+    return connection.run(options, work)
+
+
+async def _follow(client: AdminClient, screen: Screen, options: argparse.Namespace) -> None:
+    """Print events forever, and keep the last printed number in `options.after`."""
+    prefix, empty = options.feed and f"{options.feed}.", ""
+    line = b'{"number": %d, "event": %b}' if options.json else b"%d %b"
+    if options.after is None:
+        options.after = int((await client.call({"method": f"{prefix}last_number"}, is_command=False))["result_json"])
+    while True:
+        answer = await client.watch({"method": f"{prefix}read", "arguments": {"after": options.after}}, empty)
+        if page := msgspec.json.decode(answer["result_json"], type=list[tuple[int, msgspec.Raw]]):
+            text = b"\n".join([line % each for each in page]).decode()
+            screen.long_line(text, lambda piece, is_ascii: printable(piece, "\n", is_ascii))
+            options.after = page[-1][0]
+        else:
+            empty = answer["digest"]  # All empty pages have this digest, so the watch waits until there is an event.
