@@ -24,6 +24,8 @@ PATIENCE_S = 900
 POLL_S = 2
 NEEDS_THE_SWITCH = "code_differs"
 """The problem code of a standby that votes, but isn't ready until the last server with the old code has stopped."""
+HAS_BUG = "standby_bug"
+"""A problem code: a standby has raised an exception that the active code didn't."""
 NEEDS_THE_LEADER = "link_down"
 """A problem code: two followers with a broken link between them are ready, but couldn't elect a leader on their own."""
 CAME_BACK_EMPTY = "recently_replaced"
@@ -64,6 +66,15 @@ def stop_after_replacement(health: Any) -> None:
                 f"Stopped: {problem['sentence']}\nCheck that the pods keep their data in the volume. If they do, run "
                 "this again in ten minutes. If not, correct and apply the file, and delete that pod and its claim."
             )
+
+
+def stop_at_bug(name: str, health: Any) -> None:
+    """Exit if the code of this pod, which has the newest template, has failed on standby."""
+    has_failed = any(each.get("code_failed") and pod_of(each["server_id"]) == name for each in health["servers"])
+    for problem in health["verdict"]["problems"]:
+        is_bug = problem["code"] == HAS_BUG or (problem["code"] == NEEDS_THE_SWITCH and has_failed)
+        if is_bug and name in map(pod_of, problem["server_ids"]):
+            sys.exit(f"Stopped: {problem['sentence']}\nApply the old file or a fixed one, and run this again.")
 
 
 def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
@@ -110,6 +121,8 @@ def look(stateful_set: Any) -> tuple[str, dict[str, str]]:
             troubles[name] = why_silent(asked)
             continue
         stop_after_replacement(health)
+        if name not in old:
+            stop_at_bug(name, health)
         troubles.update(troubles_in(name, pod, health))
         if health["verdict"]["state"] != "healthy":
             warnings[name] = health["verdict"]["summary"]

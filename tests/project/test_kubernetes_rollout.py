@@ -17,7 +17,7 @@ class Pods(Kubectl):
     def __init__(self):
         super().__init__()
         self.unready, self.crashed, self.cut_off, self.down, self.learners = set(), set(), set(), set(), set()
-        self.problems, self.migrates_until_s = [], 0
+        self.problems, self.migrates_until_s, self.failed = [], 0, set()
         self.replace = lambda name: None
 
     def is_ready(self, name):
@@ -35,6 +35,7 @@ class Pods(Kubectl):
                 "server_id": f"{each}.txraft:29922",
                 "role": "learner" if each in self.learners else "voter",
                 "state": "down" if each in self.down else "up",
+                "code_failed": each in self.failed,
             }
             for each in ALL
         ]
@@ -115,6 +116,26 @@ def test_the_rollout_passes_standbys_that_are_not_ready_before_the_switch(pods):
     pods.replace = replace
     pods.roll_out()
     assert pods.deleted == ALL
+
+
+@pytest.mark.parametrize("code", [reason_codes.STANDBY_BUG, reason_codes.CODE_DIFFERS])
+def test_a_bug_on_the_standbys_stops_the_rollout_but_not_the_rollback(pods, code):
+    def fail_both(_):
+        for name in ALL[:2] if len(pods.deleted) == 2 else ():
+            pods.report(name, code, is_out=code == reason_codes.CODE_DIFFERS)
+            pods.failed |= {name} if code == reason_codes.CODE_DIFFERS else set()
+
+    def repair(name):
+        pods.failed.discard(name)
+        pods.problems = [each for each in pods.problems if not each.server_ids[0].startswith(name)]
+
+    pods.replace = fail_both
+    with pytest.raises(SystemExit, match=f"Stopped: {code}"):
+        pods.roll_out()
+    assert pods.deleted == ALL[:2]
+    pods.replace, pods.stateful_set["status"]["updateRevision"] = repair, "old"
+    pods.roll_out()
+    assert pods.deleted == ALL[:2] * 2
 
 
 @pytest.mark.parametrize("count", [1, 3])
