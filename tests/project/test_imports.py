@@ -32,7 +32,7 @@ RULES = {
     "user_code": "util.written errors util.patches util.system",
     "user_code.tracer": "config_values user_code util.breakpoints util.patches",
     "source_check": "errors interfaces machine_extras user_code util.decorators util.fields util.written",
-    "machine_extras": "user_code",
+    "machine_extras": "user_code util.failure_log",
     "core": "",
     "interfaces": "seams",
     "seams": "core.levels core.log core.membership core.messages core.snapshot errors",
@@ -66,7 +66,7 @@ RULES = {
     "typed.startup": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed user_code",
     "typed": "core.levels errors formats.sentences interfaces machine_extras source_check user_code util.decorators "
     "util.development util.duplicates util.durations util.fields util.real_time util.records util.replay util.signals "
-    "util.masking util.patches util.tracebacks util.written",
+    "util.failure_log util.masking util.patches util.tracebacks util.written",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",
@@ -95,7 +95,7 @@ RULES = {
     "util",
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ config config_values core deploy errors features formats.sentences frontend interfaces "
-    "machine_extras monitoring net node seams sessions storage util",
+    "machine_extras monitoring net node reason_codes seams sessions storage util",
     "admin.operations.entries": "core features machine_extras sessions util.masking",
     "admin.operations.watching": "frontend util.presence",
     "server": "admin call_signatures config config_values core.quorum deploy errors features frontend interfaces "

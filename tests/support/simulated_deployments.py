@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import random
 import re
@@ -97,6 +98,11 @@ class KeptCode:
     def _key_of(self, code):
         ids = {key: CodeId(key[0], None, dict(key[1]), keys=keys_of(each)) for key, each in self.copies.items()}
         return next((key for key in reversed(ids) if code.has_source(ids[key])), None)
+
+    def source_lines(self, code):
+        if (key := self._key_of(code)) is None:
+            return ()
+        return {line.strip().encode() for line in inspect.getsource(self.copies[key]).splitlines()}
 
     def keep_only(self, codes):
         keys = {*map(self._key_of, codes), self._world.key_of(self._name)}

@@ -12,6 +12,7 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy import texts
+from txraft.deploy.canary import Canary
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
@@ -75,7 +76,8 @@ class Protection(Extension):
         self.verifier = deployments.verifier
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self._gate = TimedSnapshotGate(server, state, snapshots, replay_limit, deployments)
-        self.reporter = Reporter(server, state, deployments)
+        self.canary = Canary(server, state, deployments)
+        self.reporter = Reporter(server, state, deployments, self.canary)
         self.migrations = Migrations(server, state, snapshots, upgrades, forker)
         self.may_convert_state = self.migrations.switching is not None
         self.stopping = Stopping(server, state, store, snapshots, deployments)
@@ -87,6 +89,7 @@ class Protection(Extension):
     def start(self, raft: Raft, served_index: int | None) -> None:
         self._state.extras.check_variables()
         self.deployments.start(raft, served_index)
+        self.canary.start()
         self.migrations.start(raft, self.deployments.fit_check.is_restore)
         if not self.replicas.timed.is_found:
             self.timed_start.warn_of_stub()
@@ -98,6 +101,8 @@ class Protection(Extension):
         if self.deployments.needs_evaluation:
             self.deployments.evaluate(raft)
         self.replicas.tick(raft)
+        if self.canary.log.suspects:
+            self.canary.tick(raft)
         if (facts := self.deployments.tick(raft)) is not None:
             self.reporter.announce(raft, facts)
         if self._taker.replay_s > self._taker.limit_s:
@@ -108,7 +113,8 @@ class Protection(Extension):
             self.migrations.tick(raft, switching)
 
     def receive(self, sender: str, payload: bytes) -> bool:
-        return any(each.receive(sender, payload) for each in (self.deployments, self.verifier, self.migrations))
+        receivers = self.deployments, self.verifier, self.migrations, self.canary
+        return any(each.receive(sender, payload) for each in receivers)
 
     def on_applied(self, raft: Raft, run: EntryRun) -> bool:
         if self._replay.is_starting and run.term == raft.term:

@@ -1,5 +1,5 @@
 """
-Logs the exceptions of a typed machine that look like bugs.
+Logs the exceptions of a typed machine that look like bugs, and records exceptions for a standby's comparison.
 
 Nothing here is replicated state. It is reset on every restart, and no call's outcome depends on it.
 """
@@ -19,6 +19,7 @@ from txraft.errors import InvalidStatement
 from txraft.typed.calls.methods import error_in, error_parts
 from txraft.user_code.ownership import is_library_path, is_platform_frame, is_stdlib_frame, package_of
 from txraft.util import development
+from txraft.util.failure_log import FailureLog, Suspect
 from txraft.util.replay import replay
 from txraft.util.tracebacks import one_line, traceback_of
 
@@ -41,6 +42,7 @@ class BugLog:
     :param module: the module of the user's class. Its package never counts as a library, wherever it is installed.
     :ivar is_awaited: returns whether a client of this server is waiting for the entry at an index; see
         `MachineExtras.answer_for`. It is None if no server runs this replica, and then no tracebacks are logged.
+    :ivar failure_log: the recent exceptions, whether they look like bugs or not.
     """
 
     _log = Logger()
@@ -50,6 +52,19 @@ class BugLog:
         self.is_awaited: Callable[[int], bool] | None = None
         self._logged: set[tuple[CodeType, int]] = set()
         self._due_s: dict[Hashable, float] = {}
+        self.failure_log = FailureLog()
+
+    def record(self, error: BaseException, name: str, index: int, place: int | str, may_be_bug: bool = True) -> None:
+        """
+        Add the exception of a command, timer or hook to `failure_log`. On a standby, also record a bug as a suspect.
+
+        :param name: the method's name, such as `Bank.transfer`. For `index` and `place`, see `Failure`.
+        """
+        log = self.failure_log
+        log.add(failure := (index, place, type(error).__name__))
+        if may_be_bug and (since_index := log.standby_since()) and _is_bug(self._unwrapped(error)):
+            code, line = self._line(error)
+            log.suspects.append(Suspect(failure, since_index, name, code.co_filename, line))
 
     def on_command_error(
         self, error: BaseException, outcome: bytes, name: str, index: int, is_rolled_back: bool, has_caller: bool

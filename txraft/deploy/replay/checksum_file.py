@@ -1,9 +1,10 @@
 """
 The file `outcomes`, which stores result checksums, so that a replay after a crash can be verified.
 
-It has two slots of 1,024 bytes: one for this server's record, and one for a record from a peer. A slot contains the
-record's length (2 bytes), its CRC-32 (4 bytes), both big-endian, and the record. The file isn't synced, as it only has
-to outlive the process. Disk errors are ignored, because a missing record only makes the verification less complete.
+It has three slots of 1,024 bytes: for this server's record, for a record from a peer, and for the bug that
+`txraft.deploy.canary` has found. A slot contains the record's length (2 bytes), its CRC-32 (4 bytes), both big-endian,
+and the record. The file isn't synced, as it only has to outlive the process. Disk errors are ignored, because a missing
+record only makes the verification less complete.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class ChecksumFile:
         self._descriptor: int | None = None
 
     def read(self, slot: int) -> bytes:
-        """Return the encoded checksums of this server (slot 0) or of a peer (slot 1); empty if missing or torn."""
+        """Return the record in a slot; empty if it is missing or torn."""
         with suppress(OSError), open(self._path, "rb") as file:
             data = os.pread(file.fileno(), _SLOT_BYTES, slot * _SLOT_BYTES).ljust(_HEAD.size, b"\0")
             length, checksum = _HEAD.unpack_from(data)
@@ -41,7 +42,7 @@ class ChecksumFile:
         return b""
 
     def write(self, slot: int, record: bytes) -> None:
-        """Overwrite the checksums of this server (slot 0) or of a peer (1) in one system call. Ignore disk errors."""
+        """Overwrite the record in a slot in one system call. Ignore disk errors."""
         try:
             if self._descriptor is None:
                 require_original(self._path)

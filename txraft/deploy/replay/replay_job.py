@@ -108,6 +108,9 @@ class ISourceArchive(Interface):
     def has(code: Activate) -> bool:
         """Return whether an archive contains this code. This is called in each tick, so it must not access the disk."""
 
+    def source_lines(code: Activate) -> Collection[bytes]:
+        """Return the stripped lines of the archived modules of `code`; empty if they are missing or unreadable."""
+
     def keep_only(codes: Collection[Activate]) -> None:
         """Delete, in the background, all source archives except those of `codes` and of the running code."""
 

@@ -1,0 +1,46 @@
+"""The manual's rollout script stops before a release with a bug becomes active."""
+
+import json
+
+import pytest
+
+from tests.support.deployed import OLD, Load, deploy, stop
+
+pytestmark = [pytest.mark.process, pytest.mark.full]
+
+WITH_FEES = OLD.replace("if amount < 0:", 'if amount < {"load0": 0}[account]:')
+"""It raises KeyError for the second account of `Load`."""
+
+
+def restart(server, source, asked):
+    stop(server)
+    server.start(source)
+    return asked.raftctl("health", "--wait", "10m")
+
+
+def test_a_rollout_stops_at_a_bug_also_when_it_is_retried_and_can_continue_anyway(tmp_path, stack):
+    first, second, third = servers = deploy(tmp_path, stack)
+    load = Load(stack, servers)
+    line = WITH_FEES[: WITH_FEES.index("load0")].count("\n") + 1
+    for asked in (second, first):
+        done = restart(first, WITH_FEES, asked)
+        assert done.returncode == 1
+        assert f"Bank.deposit raised KeyError at bank.py:{line}" in done.stdout and "load1" not in done.stdout
+    why = first.raftctl("why").stdout
+    assert "Roll this server back" in why and "Finish the deployment" not in why
+    assert 'txraft_problem{code="standby_bug"' in third.get("/metrics")[1]
+
+    assert restart(first, OLD, third).returncode == 0
+    load.end()
+
+    # The load has ended, so no further command raises the exception.
+    for server in (first, second):
+        stop(server)
+        server.start(WITH_FEES)
+        server.wait_until_ready()
+    first.kill()
+    first.start()
+    first.wait_until_ready()
+    problems = json.loads(third.raftctl("health", "--wait", "10m", "--json").stdout)["verdict"]["problems"]
+    assert {each["code"] for each in problems} == {"standby_bug"}
+    assert restart(third, WITH_FEES, first).returncode == 0
