@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from txraft.typed.model.machine import Machine as Machine
     from txraft.typed.model.machine import is_machine as is_machine
     from txraft.typed.plugin import TypedPlugin as TypedPlugin
+    from txraft.typed.rehearsal import RehearsedClass as RehearsedClass
     from txraft.typed.replica.chunks import is_typed_snapshot as is_typed_snapshot
     from txraft.typed.spelling import Spelling as Spelling
     from txraft.typed.spelling import call_in as call_in
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from txraft.typed.startup.check_class import check_class as check_class
     from txraft.typed.startup.new_version import check_new_version as check_new_version
     from txraft.typed.startup.new_version import update_advice as update_advice
+    from txraft.typed.versions.scripts import may_change_fit as may_change_fit
 
 _NAMES = {
     # The class in raft.conf, and its checks against the stored data.
@@ -48,6 +50,8 @@ _NAMES = {
     "txraft.typed.replica.chunks": "is_typed_snapshot",
     "txraft.typed.startup.check_class": "check_class",
     "txraft.typed.startup.new_version": "check_new_version update_advice",
+    "txraft.typed.rehearsal": "RehearsedClass",
+    "txraft.typed.versions.scripts": "may_change_fit",
     # The services of a typed class's server.
     "txraft.api.port": "answer_standbys listen",
     "txraft.client.embedded.own_client": "OwnClient",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 from collections.abc import Collection, Iterator, Sequence
@@ -13,18 +14,21 @@ from msgspec import inspect as kinds
 
 from txraft.core.log import EntryKind
 from txraft.sessions.table import SessionPack, decode_entry
-from txraft.typed.calls.methods import TAG, signature_of, unwrap
+from txraft.typed.calls.methods import TAG, error_in, error_name, is_command, signature_of, unwrap
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
-from txraft.typed.json.json_calls import read_call, show_call, show_pack
+from txraft.typed.json.json_calls import read_call, show_call, show_outcome, show_pack
 from txraft.typed.json.json_forms import DICTS, RECORDS, alternatives, is_array
-from txraft.typed.json.json_values import dumps, printable, readable
+from txraft.typed.json.json_values import dumps, loads, printable, readable
 from txraft.typed.model.parts import layout_of
-from txraft.typed.values.encoding import type_info
+from txraft.typed.values.encoding import parts_of, type_info
 from txraft.typed.versions.schemas import upgrades
 from txraft.typed.versions.scripts import script_in
+from txraft.util.masking import MASK
 
 _SECRET = re.compile(r"(password|passwd|passphrase|secret|token|(api|secret|private)[-_]?key)(_hash)?$", re.IGNORECASE)
+
+HIDDEN = "(hidden)"
 
 _HIDEABLE = frozenset({str, bytes, list, dict})
 """The types that may be or contain a secret. Numbers aren't redacted, because a lock's fencing token isn't a secret."""
@@ -98,6 +102,38 @@ class Spelling:
         if upgrade.secret and upgrade.after == upgrade.schema.version:
             return [f"activate version {upgrade.after} again, with a secret for self.random"]
         return [f"activate version {upgrade.schema.version}"]
+
+    def outcome(self, call: bytes, outcome: bytes) -> str:
+        """
+        Describe the result or the exception of a call.
+
+        A secret argument may come back in any text, even in that of a later call. So if the call or the class has a
+        secret, only numbers and the classes of exceptions are shown.
+        """
+        spelled = "".join(self.spell(call))
+        is_secret = self._has_secrets or HIDDEN in spelled or MASK in spelled
+        if outcome[:1] == b"!":
+            return (error_name(outcome) if is_secret else error_in(outcome)).removesuffix(": ")
+        if outcome[:1] == b"?" or (text := show_outcome(outcome)) is None:
+            return "a refusal" if outcome[:1] == b"?" else "a value that can't be shown"
+        if is_secret and '"' in text:
+            return HIDDEN
+        return readable(dumps(_without_secrets(loads(text), _Place.of([("", None)], self._known))))
+
+    @functools.cached_property
+    def _has_secrets(self) -> bool:
+        """Whether a command, a parameter or a field of an argument has the name of a secret, and may hold a text."""
+        names = [name for name, method in self._methods.items() if is_command(method)]
+        for about in map(signature_of, map(self._methods.__getitem__, [*names])):
+            fields = [field for kind in about.types for part in parts_of(kind) for field in getattr(part, "fields", ())]
+            typed = [
+                *zip(about.names, map(type_info, about.types), strict=True),
+                *((it.name, it.type) for it in fields),
+            ]
+            names += [
+                name for name, kind in typed if {*map(type, alternatives(kind))} - {kinds.IntType, kinds.NoneType}
+            ]
+        return any(map(_SECRET.search, names))
 
     def _call(self, call: bytes) -> str:
         call = call.removeprefix(FROM_LEADER)
@@ -174,7 +210,7 @@ def _without_secrets(value: Any, place: _Place) -> Any:
             if type(item) in _HIDEABLE:
                 value[step] = _without_secrets(item, place[step])
     elif place.is_secret and type(value) in _HIDEABLE:
-        return "(hidden)"
+        return HIDDEN
     return value
 
 

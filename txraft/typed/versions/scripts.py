@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.msgpack import decode, encode
 
-from txraft.typed.calls.prefixes import SCRIPT
+from txraft.typed.calls.prefixes import SCRIPT, SWITCH, is_upgrade
 from txraft.typed.model.stores import MAX_BYTES, SQL, Store, is_of_store, table_constants
 from txraft.typed.versions.advice import Misfit, Need
 
@@ -84,6 +84,13 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True):
 def script_in(entry: bytes) -> Script:
     """Decode an entry that begins with `SCRIPT`."""
     return decode(entry[len(SCRIPT) :], type=Script)
+
+
+def may_change_fit(entry: bytes) -> bool:
+    """Return whether a log entry may change the active version or the SQL schema."""
+    if entry.startswith(SCRIPT):
+        return bool(script_in(entry).before)
+    return entry.startswith(SWITCH) or is_upgrade(entry)
 
 
 class Scripted(msgspec.Struct, frozen=True, omit_defaults=True):

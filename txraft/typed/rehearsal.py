@@ -1,0 +1,124 @@
+"""Compares and describes the outcomes of a typed class's calls, for the children of `txraft.server.rehearsal`."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Iterator
+from itertools import zip_longest
+from typing import Any
+
+from txraft.errors import WrongVersion
+from txraft.typed.bugs import users_line
+from txraft.typed.calls.methods import STOPPING, decode_outcome, error_name, error_parts, unmarked, unwrap
+from txraft.typed.calls.packs import calls_in, outcomes_in
+from txraft.typed.calls.prefixes import FROM_LEADER
+from txraft.typed.json.json_calls import read_call
+from txraft.typed.spelling import Spelling
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.migration_entries import _problem_of
+from txraft.util.differences import Change, Outcome
+from txraft.util.failure_log import Suspect
+
+
+class RehearsedClass:
+    """Observes a replica while it applies the entries of a rehearsal, one at a time."""
+
+    def __init__(self, replica: Any) -> None:
+        self._replica: TypedStateMachine = replica
+        self._log = self._replica.bug_log.failure_log
+        self._log.standby_since = lambda: 1
+        self._suspects: list[Suspect] = []
+        self._upgrade: bytes | None = None
+
+    def activate(self) -> int:
+        """
+        After a restore, activate the class's higher version as the switch would. Return it, or 0 if there is none.
+
+        :raises WrongVersion: the class can't serve this state.
+        """
+        replica = self._replica
+        if why := replica.class_refusal or replica.meaning_refusal:
+            raise WrongVersion(why)
+        if not (replica.active and replica.is_version_pending):
+            return 0
+        # Reuse the entry after the second restore, because initial values may be random.
+        self._upgrade = self._upgrade or replica.versions_entry(replica.active.level)
+        replica.apply(replica.position[0], [self._upgrade], replica.position[1])
+        return replica.version_in_force
+
+    def migrate(self) -> str:
+        """Run the pending migrations. Return why they fail, or ""."""
+        try:
+            self._replica.switching.rehearse()
+        except STOPPING:
+            raise
+        except BaseException as error:
+            return _problem_of(error)
+        return ""
+
+    def counts(self) -> dict[str, int]:
+        """Return how often each command has been called."""
+        return {name: each.calls for name, each in self._replica.counts.items() if each.kind == "command"}
+
+    def outcome(self, results: list[Any]) -> Outcome:
+        """Return the outcome of the entry that was just applied. `results` has its result, if it has one."""
+        failures = []
+        if self._log.failures:
+            failures, self._suspects = [each[1:] for each in self._log.failures], [*self._log.suspects]
+            self._log.failures.clear()
+            self._log.suspects.clear()
+        return results[0] if results else None, failures
+
+    def changes(self, command: bytes, old: Outcome, new: Outcome) -> Iterator[Change]:
+        """Yield the calls, timers and hooks of the last entry whose outcomes differ from the active code's."""
+        bugs = {it.failure[1:]: f"{os.path.basename(it.path)}:{it.line}" for it in self._suspects if new[1]}
+        for place, raised in dict.fromkeys(new[1]):
+            if isinstance(place, str) and (place, raised) not in old[1]:
+                yield Change(place, raised, bugs.get((place, raised), ""), lambda: ("", "", ""))
+        if old[0] is None or new[0] is None:
+            return
+        calls = calls_in(command)
+        triples = zip_longest(calls, outcomes_in(old[0]), outcomes_in(new[0])) if calls else [(command, old[0], new[0])]
+        for number, (call, before, after) in enumerate(triples):
+            if before == after:
+                continue
+            raised = error_name(after).rpartition(".")[2] if after[:1] == b"!" else ""
+            bug_at = bugs.get((number, raised), "")
+            # A bug's message isn't part of the method's behavior, and may name a variable that was renamed.
+            if not (bug_at and (number, raised) in old[1]) and not self._are_equal(call, before, after):
+                name = found[0] if (found := read_call(call.removeprefix(FROM_LEADER))) else "sql"
+                yield Change(name, raised, bug_at, functools.partial(self._texts, call, before, after))
+
+    def crash(self, command: bytes, old: Outcome, error: BaseException) -> Change:
+        """Describe an exception that would stop a server, such as `RecursionError`."""
+        (code, line), name = users_line(error), type(error).__name__
+        calls = self._spelling.spell(command) if command else []
+        call = calls[self._replica.txraft_position[1] or 0] if len(calls) == 1 else "; ".join(calls)
+        place = f"{os.path.basename(code.co_filename)}:{line}"
+        return Change(call.partition("(")[0] or "wake", name, place, lambda: (call, "", name))
+
+    def _are_equal(self, call: bytes, before: bytes, after: bytes) -> bool:
+        """Return whether two outcomes differ only in line numbers, or in the order of a set or a dict."""
+        if before[:1] == after[:1] == b"!":
+            return _essence(before) == _essence(after)
+        before, after = unmarked(before), unmarked(after)
+        try:
+            method = self._replica.method_of(unwrap(call) or call)
+            return sorted(before) == sorted(after) and decode_outcome(method, before) == decode_outcome(method, after)
+        except Exception:
+            # The user's classes may raise anything.
+            return before == after
+
+    @functools.cached_property
+    def _spelling(self) -> Spelling:
+        return Spelling(self._replica)
+
+    def _texts(self, call: bytes, *outcomes: bytes) -> tuple[str, ...]:
+        return self._spelling.spell(call)[0], *(self._spelling.outcome(call, each) for each in outcomes)
+
+
+def _essence(outcome: bytes) -> object:
+    """Return an exception without its module and its line numbers, which a refactoring may change."""
+    name, arguments, attributes = error_parts(outcome)
+    return name.rpartition(".")[2], arguments, attributes | {"__notes__": None}
