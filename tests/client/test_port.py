@@ -165,7 +165,7 @@ class Client:
 
 def test_hello_tells_where_the_servers_and_the_leader_are() -> None:
     welcome = Welcome(VERSION, ("s1:1", "s2:1"), "s1:1", 1000, joins=True, cluster_id="c.0.1", answers_stale=True)
-    welcome.term, welcome.address = 7, "s2:1"
+    welcome.term, welcome.address, welcome.takes_keys = 7, "s2:1", True
     assert Client().send(Hello(VERSION)) == [welcome]
 
 

@@ -6,10 +6,11 @@ import pytest
 from tests.support.machine_kinds import SELL
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, extended, first
-from txraft.client import stale
+from txraft.client import idempotent, stale
 from txraft.client.driver import decode_watch, result_of
+from txraft.core.levels import Level
 from txraft.core.messages import Report
-from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, Unavailable
+from txraft.errors import KeyReused, NotAllowed, OutcomeUnknown, Refusal, Unavailable, UpgradePending
 from txraft.node.report_kinds import ReportKind
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, UserChange
@@ -199,6 +200,25 @@ def test_users_have_their_rights():
     change_user(site, ChangeKind.REMOVE, "bob")
     site.wait(lambda: values[1:])
     assert (values[0], isinstance(values[1], Refusal), "user" in str(values[1])) == ({1: 1}, True, True)
+
+
+def test_a_standby_forwards_a_key_with_its_user_unless_the_leader_is_too_old(monkeypatch):
+    site, sell = with_a_standby(), idempotent(SELL, "k")
+
+    def sell_as(user, *args):
+        return call(site, sell, *args, client=client_of(site, user))
+
+    for name in "ann", "bob":
+        change_user(site, ChangeKind.ADD, name)
+    assert (sell_as("ann", 1, 5000), sell_as("bob", 2, 7), sell_as("ann", 1, 5000)) == (5000, 5007, 5000)
+    with pytest.raises(KeyReused):
+        sell_as("ann", 2, 7)
+    transport = site.node("s1")._server.transport
+    older = {name: attrs.evolve(each, level=Level.V0_15) for name, each in transport.identities().items()}
+    monkeypatch.setattr(transport, "identities", lambda: older)
+    with pytest.raises(UpgradePending, match=site.leader()):
+        sell_as("ann", 1, 5000)
+    assert not tunnel_of(site).is_closed
 
 
 def test_the_leader_refuses_a_user_whose_removal_the_standby_has_yet_to_apply():

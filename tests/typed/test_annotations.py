@@ -59,7 +59,7 @@ PARTS = """
 from datetime import timedelta
 from typing import Generic
 from txraft import RaftService, command, helper, query, serve
-from txraft.client import Remote, connect, stale, within
+from txraft.client import Remote, connect, idempotent, stale, within
 
 
 class Queue(Machine, Generic[R]):
@@ -100,6 +100,9 @@ async def use(client: AsyncClient[Shop], deferred_client: DeferredClient[Shop], 
     assert_type(await client.call(within(stale(Bank.balance), 2), "ann"), int)
     assert_type(within(connect(Bank, "").balance, timedelta(1))("ann"), int)
     await client.call(within(Bank.balance, 2), 5)  # wrong
+    assert_type(await client.call(idempotent(within(Shop.mails.put, 2), None), "a"), int)
+    assert_type(idempotent(connect(Bank, "").deposit, "k")("ann", 1), int)
+    await client.call(idempotent(Bank.deposit, "k"), "ann", "many")  # wrong
     connect(Shop, "").mails.put(5)  # wrong
     await client.call(Shop.mails.put, 5)  # wrong
     await client.call(Shop.mails.put)  # wrong

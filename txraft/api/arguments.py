@@ -18,6 +18,7 @@ from msgspec import inspect as kinds
 
 from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
+from txraft.typed.calls.keys import parse_key
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import arguments_from_body, arguments_from_texts
 from txraft.typed.json.json_forms import DICTS, RECORDS, SETS, alternatives, is_array
@@ -29,9 +30,6 @@ from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads
 MAX_VALUES = 5000
 """The maximum total of numbers, strings, arrays and objects in the arguments of one request."""
 
-KEY_PATTERN = "^[!-~](?:[ -~]{0,253}[!-~])?$"
-
-_KEY = re.compile(KEY_PATTERN.encode())
 _JSON_KEY = re.compile(r"\s*(?:[\[{]|-?[0-9.]{1,300}[eE]|-?[0-9.]{300})")
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
@@ -166,12 +164,12 @@ def key_of(exchange: BaseExchange) -> bytes | None:
 
     :raises Problem: the key is malformed.
     """
-    key = exchange.header(b"Idempotency-Key")
-    if key is None:
+    header = exchange.header(b"Idempotency-Key")
+    if header is None:
         return None
-    if not _KEY.match(key):
+    if (key := parse_key(header)) is None:
         raise Problem(Kind.BAD_REQUEST, "an Idempotency-Key has 1 to 255 printable ASCII characters")
-    return key[1:-1] if len(key) > 2 and key[:1] == key[-1:] == b'"' else key
+    return key
 
 
 def identity_of(method: MethodInfo, arguments: dict[str, Any]) -> bytes:

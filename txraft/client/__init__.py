@@ -17,6 +17,7 @@ Clients of typed state machines.
 - `background`: the thread that renews a client's leases, so that the program is free to block.
 - `stale_queries`: `stale`, for queries that one server answers without asking the leader.
 - `deadlines`: `within`, for calls with their own timeout.
+- `idempotent_commands`: `idempotent`, for commands with an idempotency key.
 - `embedded`: the client through which a program calls its embedded server.
 
 A connection may break at any time. The client then retries each unanswered call, in the same session. So a stopping
@@ -34,6 +35,7 @@ from typing import TYPE_CHECKING
 from txraft.client.aio import AsyncClient
 from txraft.client.blocking import connect, disconnect, watch
 from txraft.client.deadlines import within
+from txraft.client.idempotent_commands import idempotent
 from txraft.client.remote import Remote
 from txraft.client.stale_queries import stale
 from txraft.util.exports import export_on_demand
@@ -41,7 +43,7 @@ from txraft.util.exports import export_on_demand
 if TYPE_CHECKING:
     from txraft.client.deferred import DeferredClient
 
-__all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "disconnect", "stale", "watch", "within"]
+__all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "disconnect", "idempotent", "stale", "watch", "within"]
 
 # Import this lazily, so that programs which don't use Twisted don't load it.
 export_on_demand(__name__, {"txraft.client.deferred": "DeferredClient"}, as_if_imported=False)

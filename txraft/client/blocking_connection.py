@@ -29,6 +29,7 @@ from txraft.client.protocol import ClientProtocol, ClientSettings, Ready
 from txraft.client.scout import Scout
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
+from txraft.typed.calls.keys import key_for
 from txraft.typed.calls.methods import encode_call, signature_of
 from txraft.typed.model.numbering import Numbering
 from txraft.util.green import acquire, current_task, is_in_hub, is_partly_eventlet, is_partly_gevent
@@ -178,16 +179,17 @@ class BlockingConnection:
 
         :param seen: see `begin`. Pass `seen` or `limit` only if no other thread uses this client during the call.
         """
-        timeout_s = self.settings.timeout_s
+        timeout_s, key_name = self.settings.timeout_s, b""
         if type(method) is Timed:
-            timeout_s = method.timeout_s
+            timeout_s, key_name = method.timeout_s or timeout_s, method.key
             method = method.function
         request = encode_call(method, args, kwargs)
+        key = key_for(key_name, method, args, kwargs, request) if key_name else None
         self.notice_fork()
         if self.is_closed:
             return Unavailable(CLOSED)
         now = monotonic()
-        call = _BlockedCall(partial(begin, self.protocol, method, request, seen, now, timeout_s))
+        call = _BlockedCall(partial(begin, self.protocol, method, request, seen, now, timeout_s, key))
         try:
             self._run_call(call, limit, now + timeout_s + LOST_S if seen is None else inf)
         finally:

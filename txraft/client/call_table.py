@@ -42,12 +42,15 @@ from txraft.client.server_choice import MAX_PAUSE_S, pause_s
 from txraft.errors import (
     AnswerNotKept,
     CommandTooLarge,
+    KeyReused,
     NotAllowed,
     OutcomeUnknown,
     ProtocolError,
     Refusal,
     SessionExpired,
+    TooManyKeys,
     Unavailable,
+    UpgradePending,
     ValidationError,
 )
 from txraft.typed.calls import packs
@@ -57,9 +60,11 @@ from txraft.typed.calls.wire import (
     MAX_JOINED_BYTES,
     MAX_PENDING,
     MAX_PENDING_BYTES,
+    NO_KEYS,
     Cause,
     Command,
     Forget,
+    Key,
     Opened,
     Query,
     Reason,
@@ -80,6 +85,8 @@ _REPLIES: tuple[tuple[type[Reply], ...], ...] = (
     (Opened, Refused),
 )
 """The reply types that are valid for a call, indexed by its kind."""
+
+_ERRORS = {Reason.NOT_ALLOWED: NotAllowed, Reason.UPGRADE_PENDING: UpgradePending}
 
 _NOT_AGAIN = (
     "no answer in time, and another server hasn't answered this query either. It isn't sent a third time, because a "
@@ -234,6 +241,7 @@ class CallTable:
         max_age_ms: int = 0,
         timeout_s: float | None = None,
         name: str = "",
+        key: Key | None = None,
     ) -> int:
         """
         Start a `COMMAND`, `QUERY` or `WATCH`, and return its id. See `ClientProtocol.command`, `query` and `watch`.
@@ -248,6 +256,8 @@ class CallTable:
         if deadline - MAX_MARGIN_S < self._plan_at:
             self._plan_at = deadline - MAX_MARGIN_S
         call = self.by_id[call_id] = PendingCall(call_id, kind, body, deadline, seen, narrow, max_age_ms, timeout_s)
+        if key is not None:
+            call.key, call.is_alone = key, True
         if (marks := self.in_flight.marks) and (mark := marks.get(name or name_of_call(body))):
             call.body, call.mark = marked(body, mark), mark
         if not max_age_ms:
@@ -424,6 +434,10 @@ class CallTable:
             return True
         if self._session is None:
             return False
+        if call.key is not None:
+            if not welcome.takes_keys:
+                self._fail(call, UpgradePending(NO_KEYS.format(welcome.address)))
+            return True
         if call.session is not self._session and call.may_have_run:
             self._fail(call, SessionExpired(call.session.id if call.session else ""))
             return True
@@ -507,7 +521,8 @@ class CallTable:
         # This is now a different command, so it needs a new sequence number. The original wasn't executed.
         if call.session is not None:
             call.session.unanswered.pop(call.sequence, None)
-        call.body, call.session, call.may_have_run = body, None, False
+        call.body, call.session = body, None
+        call.may_have_run &= call.key is not None  # Outside a session, an earlier attempt may still arrive.
         self._unconfirm(call, now)
         self._send_again([call])
         return True
@@ -536,6 +551,12 @@ class CallTable:
             return  # `send_all_again` follows.
         if refused.reason is Reason.RESULT_LOST and call.kind is not OPEN:
             self._end(call, AnswerNotKept(refused.text))
+        elif refused.reason is Reason.KEY_REUSED:
+            self._end(call, KeyReused())
+        elif refused.reason is Reason.TOO_MANY_KEYS:
+            self._fail(call, TooManyKeys(refused.wait_ms))
+        elif refused.reason in _ERRORS:
+            self._fail(call, _ERRORS[refused.reason](refused.text))
         elif refused.reason is Reason.OVERLOADED and call.is_due:
             self._margin.overloaded_at = now
             self._fail(call, Unavailable(refused.text))

@@ -1,4 +1,8 @@
-"""`within`, which gives calls their own timeout. `txraft.client.call_table` enforces the timeout."""
+"""
+`within`, which gives calls their own timeout, and `Timed`, which carries such options of a call.
+
+`txraft.client.call_table` enforces the timeout.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +20,22 @@ F = TypeVar("F", bound=Callable[..., Any])
 @attrs.frozen
 class Timed:
     """
-    A command or query with its own timeout, as returned by `within`.
+    A command or query with options for its calls, as returned by `within` and `idempotent`.
 
-    Use only `function` as a cache key, because a program may compute a different timeout for each call.
+    Use only `function` as a cache key, because a program may compute different options for each call.
+
+    :ivar timeout_s: None for the client's timeout.
+    :ivar key: the idempotency key, or empty.
     """
 
     function: Callable[..., Any]
-    timeout_s: float
+    timeout_s: float | None = None
+    key: bytes = b""
 
     def __call__(self, /, *args: object, **kwargs: object) -> None:
         raise TypeError(
-            f"within({self.function.__qualname__}, ...) only names the method; pass it to a client's `call`, or wrap "
-            "the method of an object from `connect`"
+            f"{'idempotent' if self.key else 'within'}({self.function.__qualname__}, ...) only names the method; pass "
+            "it to a client's `call`, or wrap the method of an object from `connect`"
         )
 
 
@@ -44,7 +52,8 @@ def within(method: F, timeout: float | timedelta) -> F:
     noticed the outage, which can take 2 s plus `forward_timeout`. To limit the total wait in a helper, use
     `Remote.within` instead.
 
-    :param method: what you would call without this function, or pass to `call`. It may be a result of `stale`.
+    :param method: what you would call without this function, or pass to `call`. It may be a result of `stale` or
+        `idempotent`.
     :param timeout: how many seconds each call may take, from its start.
     :raises TypeError: `method` is neither a command nor a query, or `timeout` isn't a duration.
     :raises ValueError: `timeout` isn't positive.
@@ -58,18 +67,32 @@ def within(method: F, timeout: float | timedelta) -> F:
         raise TypeError(f"timeout is {timeout!r}; pass seconds or a timedelta")
     if not seconds > 0:
         raise ValueError(f"timeout is {timeout!r}; pass more than 0 seconds")
-    function: Any = untimed(method)
-    if hasattr(function, "txraft_kind") and not inspect.ismethod(function):
-        return cast(F, Timed(function, min(seconds, sys.float_info.max)))
-    # A method of an object from `connect`, or of a helper's `self`.
-    if attrs.has(type(function)) and callable(getattr(function, "method", None)):
-        return cast(F, attrs.evolve(function, method=within(function.method, seconds)))
-    raise TypeError(
-        f"{method!r} isn't a command or query; pass a method of the class or of an object from `connect`, without "
-        'calling it, as in within(bank.deposit, 2)("ann", 5)'
-    )
+    if function_in(method) is None:
+        raise TypeError(
+            f"{method!r} isn't a command or query; pass a method of the class or of an object from `connect`, without "
+            'calling it, as in within(bank.deposit, 2)("ann", 5)'
+        )
+    return cast(F, with_options(method, timeout_s=min(seconds, sys.float_info.max)))
+
+
+def function_in(method: Any) -> Any:
+    """Return the command or query that a program's `method` stands for, or None if it is anything else."""
+    function = untimed(method.method if _is_bound(method) else method)
+    return function if hasattr(function, "txraft_kind") and not inspect.ismethod(function) else None
+
+
+def with_options(method: Any, **options: Any) -> Any:
+    """Return a copy of `method`, which `function_in` has accepted, with these fields of `Timed`."""
+    if _is_bound(method):
+        return attrs.evolve(method, method=with_options(method.method, **options))
+    return attrs.evolve(method, **options) if type(method) is Timed else Timed(method, **options)
+
+
+def _is_bound(method: Any) -> bool:
+    """Return whether this is a method of an object from `connect`, or of a helper's `self`."""
+    return attrs.has(type(method)) and callable(getattr(method, "method", None))
 
 
 def untimed(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a command or query without the timeout that `within` may have given it."""
+    """Return a command or query without the options that `within` or `idempotent` may have given it."""
     return method.function if type(method) is Timed else method

@@ -19,9 +19,10 @@ from txraft.client.protocol import ClientProtocol, ClientSettings, Ready
 from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
 from txraft.errors import Unavailable
+from txraft.typed.calls.keys import key_for
 from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
 from txraft.typed.calls.narrowing import narrow
-from txraft.typed.calls.wire import digest
+from txraft.typed.calls.wire import Key, digest
 from txraft.typed.model.machine import name_parts
 from txraft.typed.model.numbering import Numbering, marked
 from txraft.typed.model.parts import layout_of, original, why_shadowed
@@ -77,7 +78,7 @@ class Methods(dict[Any, Callable[..., Any]]):
 
     def __missing__(self, method: Any) -> Callable[..., Any]:
         if type(method) is Timed:
-            return Timed(self[method.function], method.timeout_s)
+            return Timed(self[method.function], method.timeout_s, method.key)
         if hasattr(method, "txraft_tags"):
             return cast(Callable[..., Any], method)  # A probe; see `probe_of`.
         found = method_named(self._machine, getattr(method, "__name__", ""))
@@ -228,19 +229,20 @@ class Driver:
         if self.pid not in (os.getpid(), None):
             # Parent and child would share one event loop, one connection and one session.
             raise RuntimeError(FORKED)
-        within_s = None
+        within_s, key_name = None, b""
         if type(method) is Timed:
-            within_s = method.timeout_s
+            within_s, key_name = method.timeout_s, method.key
             method = method.function
         method = self.methods[method]
         request = encode_call(method, args, kwargs)
+        key = key_for(key_name, method, args, kwargs, request) if key_name else None
         kind, narrowing, bound_ms, name = _call_traits(method, seen is not None)
         if bound_ms and (own := self.own_reads) is not None:
             outcome = own.outcome(marked(request, self.protocol.calls.numbering.marks.get(name, 0)), bound_ms)
             if outcome:
                 return self._answer(on_outcome, outcome, own.must_yield)
         now = self.seconds()
-        call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, within_s, name)
+        call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, within_s, name, key)
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
             self._limit(call_id, timeout_s)
@@ -441,6 +443,7 @@ def begin(
     seen: bytes | None,
     now: float,
     timeout_s: float | None = None,
+    key: Key | None = None,
 ) -> int:
     """
     Begin a call of a command or a query, and return its id.
@@ -450,7 +453,7 @@ def begin(
     :raises TypeError: the method can't be called like this.
     """
     kind, narrowing, bound_ms, name = _call_traits(method, seen is not None)
-    return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, timeout_s, name)
+    return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, timeout_s, name, key)
 
 
 @cache

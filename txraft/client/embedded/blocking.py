@@ -65,7 +65,7 @@ class BlockingCalls:
     ) -> bytes | Exception:
         self._home.require_may_block()
         call = ThreadCall(self.driver, self._call_from_thread, method, args, kwargs, seen, timeout_s)
-        own_s = method.timeout_s if type(method) is Timed else self._timeout_s
+        own_s = (method.timeout_s if type(method) is Timed else None) or self._timeout_s
         usual_s = own_s if seen is None else inf
         limit_s = min(usual_s, inf if timeout_s is None else max(0.0, timeout_s))
         try:

@@ -15,7 +15,7 @@ import attrs
 
 from txraft.client.aio import AsyncClient
 from txraft.client.background import Background
-from txraft.client.deadlines import untimed
+from txraft.client.deadlines import Timed, untimed
 from txraft.client.driver import Methods, OnOutcome, result_of
 from txraft.client.protocol import ClientSettings
 from txraft.client.remote import LoopCaller, part_for
@@ -23,6 +23,7 @@ from txraft.errors import Stopped, Unavailable
 from txraft.parts.arguments import MAX_DURATION
 from txraft.parts.jobs import working
 from txraft.testing.memory.replica import Replica
+from txraft.typed.calls.keys import key_for
 from txraft.typed.calls.methods import encode_call
 from txraft.util.home_loop import require_other_thread
 
@@ -162,12 +163,13 @@ class Client:
 
     def calling(self, method: Method, args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None) -> Steps:
         """Call a method on the replica, as a `Steps` generator that returns the outcome. Only a watch ever waits."""
-        method = untimed(method)
+        key_name, method = method.key if type(method) is Timed else b"", untimed(method)
         request = encode_call(method, args, kwargs)
+        key = key_for(key_name, method, args, kwargs, request) if key_name else None
         end = inf if timeout_s is None else self._replica.seconds() + timeout_s
         while not self.is_closed:
             with self.shared.turn:
-                outcome = self._replica.outcome(method, request, seen)
+                outcome = self._replica.outcome(method, request, seen, key)
             if outcome is not None:
                 return outcome
             if (left_s := end - self._replica.seconds()) <= 0:

@@ -8,16 +8,18 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from txraft.client.stale_queries import require_not_stale
 from txraft.core.levels import Level
 from txraft.errors import AnswerNotKept, CommandTooLarge
 from txraft.machine_extras import Unfinished
 from txraft.node.settings import NodeSettings
+from txraft.sessions.idempotency import KeyedCommand, KeyTable, hash_of
 from txraft.sessions.results import NotKeepable, encode_answer
+from txraft.sessions.users import UserTable
 from txraft.typed.calls.methods import signature_of
-from txraft.typed.calls.wire import MAX_RESULT_BYTES, digest
+from txraft.typed.calls.wire import MAX_RESULT_BYTES, Key, digest
 from txraft.typed.replica.scheduler import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS
 from txraft.typed.replica.watchdog import Watchdog
 from txraft.typed.state_machine import TypedStateMachine
@@ -28,6 +30,8 @@ MAX_ROUNDS = 10_000
 
 MAX_VALUES = 200
 """How many values of each variable are compared around a command. A server compares more, but far less often."""
+
+_SETTINGS = NodeSettings(server_id="memory")
 
 
 class Replica:
@@ -46,7 +50,8 @@ class Replica:
         self._elapsed_ms = 0
         # `next_command` limits its own rate by this clock, which therefore must not stand still.
         self._leader_ms = 0
-        self._max_bytes = NodeSettings(server_id="memory").max_command_bytes
+        self._max_bytes = _SETTINGS.max_command_bytes
+        self._keys = KeyTable(UserTable())
         self._listeners: list[Callable[[], object]] = []
         while (entry := self.typed.next_upgrade(max(Level), True)) is not None:
             self._apply(entry)
@@ -67,7 +72,9 @@ class Replica:
 
     # -- calls
 
-    def outcome(self, method: Callable[..., Any], request: bytes, seen: bytes | None) -> bytes | Exception | None:
+    def outcome(
+        self, method: Callable[..., Any], request: bytes, seen: bytes | None, key: Key | None = None
+    ) -> bytes | Exception | None:
         """
         Execute a call, enforcing the size limits of a real cluster, and return its encoded outcome or an exception.
 
@@ -83,6 +90,8 @@ class Replica:
         if len(request) > self._max_bytes:
             return CommandTooLarge(len(request), "max_command_bytes", self._max_bytes)
         with self._serving():
+            if key is not None:
+                return self._keyed_command(request, key)
             return self._command(request) if is_command else self._query(request, seen)
 
     @contextlib.contextmanager
@@ -128,10 +137,18 @@ class Replica:
             return AnswerNotKept(f"the command was carried out, but {why}")
         return outcome
 
+    def _keyed_command(self, request: bytes, key: Key) -> bytes | Exception:
+        limits = _SETTINGS.idempotency_age, _SETTINGS.max_idempotency_keys
+        entry = KeyedCommand("", hash_of(key.name), key.arguments_hash, *limits, request, key.values_hash)
+        with self.checking_variables():
+            outcome: Any = self._keys.apply(entry, self._elapsed_ms, self._apply, cast(Any, None))  # Not a plugin.
+            self._settle()
+        return cast(bytes | Exception, outcome if type(outcome) is bytes else outcome.value)
+
     def _query(self, request: bytes, seen: bytes | None) -> bytes | Exception | None:
         outcome = self.typed.query(request)
         if isinstance(outcome, Unfinished):
-            outcome = self.typed.finish_query(request, NodeSettings(server_id="memory").query_timeout / 1000)
+            outcome = self.typed.finish_query(request, _SETTINGS.query_timeout / 1000)
         if len(outcome) > MAX_RESULT_BYTES:
             return AnswerNotKept(f"the result has {len(outcome)} bytes, and the limit is {MAX_RESULT_BYTES}")
         return None if seen is not None and digest(outcome) == seen else outcome

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from functools import cache
 from hashlib import blake2b
-from typing import Any, Generic, TypeVar
+from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
 
@@ -49,6 +49,10 @@ MAX_WATCH_BYTES = 4096
 MAX_RESULT_BYTES = 64 << 20
 MAX_OVERHEAD_BYTES = 1024
 """The maximum overhead of a frame, beyond the length of the command, query or result in it."""
+
+NO_KEYS = "the server {} doesn't accept idempotency keys from Python clients yet; upgrade it to txraft 0.16"
+
+_Hash = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
 
 class _Message(msgspec.Struct, array_like=True, gc=False):
@@ -100,6 +104,22 @@ class Pack(Command, tag=7):
 
     A client sends packs only after it has received `Costs`.
     """
+
+
+class Key(_Message):
+    """An idempotency key, with the hashes of its call. See `txraft.typed.calls.keys`."""
+
+    name: bytes
+    arguments_hash: _Hash
+    values_hash: _Hash
+
+
+class Keyed(_Message, tag=9):
+    """A request to apply a command once for its key, outside the session. Send it only after `Welcome.takes_keys`."""
+
+    id: int
+    body: bytes
+    key: Key
 
 
 class Query(_Message, tag=3):
@@ -165,7 +185,7 @@ class Requests(_Message, tag=6):
     messages: list[Command | Pack | Query]
 
 
-Request = Hello | Open | Command | Pack | Query | StaleQuery | Watch | Forget
+Request = Hello | Open | Command | Pack | Keyed | Query | StaleQuery | Watch | Forget
 
 JOINABLE = (Command, Query)
 """The request types that can be combined into one `Requests` frame."""
@@ -179,6 +199,7 @@ class Welcome(_Message, tag=0):
     :ivar leader: the leader's address; empty if it is unknown, or if this server is the leader.
     :ivar max_command_bytes: longer commands and queries are refused.
     :ivar joins: the server understands `Requests`.
+    :ivar takes_keys: the server understands `Keyed`. False before release 0.16.
     :ivar no_commands: why the client's user may not send commands, or empty. `no_queries` is the same for queries.
     :ivar cluster_id: empty if the server doesn't belong to a cluster yet; None before release 0.3.
     :ivar answers_stale: always true. Clients before release 0.15 read it.
@@ -218,6 +239,7 @@ class Welcome(_Message, tag=0):
     meanings: bytes = b""
     marks: dict[str, int] = {}
     is_provisional: bool = False
+    takes_keys: bool = False
 
 
 class Opened(_Message, tag=1):
@@ -266,6 +288,11 @@ class Reason(IntEnum):
     """The command may have been applied, but there will never be a result."""
     REFUSED = 5
     """The request had no effect, and retrying won't help."""
+    # Only `Keyed` gets the following reasons. Each stands for the exception of the same name.
+    KEY_REUSED = 6
+    TOO_MANY_KEYS = 7
+    NOT_ALLOWED = 8
+    UPGRADE_PENDING = 9
 
 
 class Refused(_Message, tag=3):
@@ -273,6 +300,7 @@ class Refused(_Message, tag=3):
     The error reply to a request. `reason` tells the client whether to retry, and `text` explains it to people.
 
     :ivar invalid: the arguments of a `ValidationError`, if that is the cause. Releases before 0.16 ignore them.
+    :ivar wait_ms: see `TooManyKeys`.
     """
 
     id: int
@@ -280,6 +308,7 @@ class Refused(_Message, tag=3):
     text: str
     leader: str = ""
     invalid: tuple[str, str, str] | None = None
+    wait_ms: int = 0
 
 
 class Unchanged(_Message, tag=4):

@@ -12,16 +12,21 @@ import decimal
 import enum
 import functools
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_values import is_scalar, scalar_to_json
 from txraft.typed.values.texts import text_of
 from txraft.util.fields import fields_of, is_model
+
+if TYPE_CHECKING:
+    from txraft.typed.json.description import MethodInfo
+
+OPAQUE = b'{"record":[null]}'
+"""The identity of any object that is neither a known value nor a record with fields. It tells nothing about it."""
 
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
@@ -38,13 +43,15 @@ def identity_of_values(method: MethodInfo, values: Mapping[str, object]) -> byte
     Parameters and fields that have their default values are omitted, so the result doesn't change when a later version
     adds optional ones.
     """
-    given = {}
-    for each in method.parameters:
-        if each.name in values:
-            value = _canonical(values[each.name])
-            if each.is_required or _encode(value) != identity(each.default):
-                given[each.name] = value
-    return _encode([method.name, sorted(given.items())])
+    defaults = {each.name: each.default for each in method.parameters if not each.is_required}
+    return identity_of_call(method.name, defaults, values)
+
+
+def identity_of_call(method_name: str, defaults: Mapping[str, object], values: Mapping[str, object]) -> bytes:
+    """Like `identity_of_values`, for a method whose optional parameters have these `defaults`."""
+    given = {name: identity(value) for name, value in sorted(values.items())}
+    kept = [name for name in given if name not in defaults or given[name] != identity(defaults[name])]
+    return _encode([method_name, [(name, msgspec.Raw(given[name])) for name in kept]])
 
 
 def identity(value: object) -> bytes:
@@ -81,9 +88,17 @@ def _canonical(value: Any) -> Any:
         return {"dict": [*map(msgspec.Raw, sorted(pairs))]}
     if is_model(kind):
         # An explicit default differs from an omitted field, as in a PATCH. An omitted field may have a random default.
-        given = {name: item for name, item in value if name in value.__pydantic_fields_set__}
+        given = {name: item for name, item in value if name in value.__pydantic_fields_set__ or _is_edited(value, name)}
         return {"model": [kind.__name__, _canonical(given)]}
     return {"record": _fields(value)}
+
+
+def _is_edited(model: Any, name: str) -> bool:
+    """Return whether an omitted field's mutable default was changed in place, as by `cart.items.append("tea")`."""
+    item, field = getattr(model, name), type(model).__pydantic_fields__.get(name)
+    if field is None or isinstance(item, Hashable) or field.default_factory not in (None, *_EMPTY):
+        return False
+    return identity(item) != identity(field.get_default(call_default_factory=True))
 
 
 def _number(number: Decimal) -> object:
