@@ -28,9 +28,11 @@ if TYPE_CHECKING:
     from txraft.parts.database.machine_files import HoldingForker as HoldingForker
     from txraft.parts.database.machine_files import database_service as database_service
     from txraft.parts.database.operators import tables_in_state as tables_in_state
+    from txraft.parts.database.typos import check_sql as check_sql
     from txraft.typed.admin.method_counts import MethodCounts as MethodCounts
     from txraft.typed.json.json_calls import show_time as show_time
     from txraft.typed.model.machine import Machine as Machine
+    from txraft.typed.model.machine import has_store as has_store
     from txraft.typed.model.machine import is_machine as is_machine
     from txraft.typed.plugin import TypedPlugin as TypedPlugin
     from txraft.typed.rehearsal import RehearsedClass as RehearsedClass
@@ -45,13 +47,14 @@ if TYPE_CHECKING:
 
 _NAMES = {
     # The class in raft.conf, and its checks against the stored data.
-    "txraft.typed.model.machine": "Machine is_machine",
+    "txraft.typed.model.machine": "Machine has_store is_machine",
     "txraft.typed.plugin": "TypedPlugin",
     "txraft.typed.replica.chunks": "is_typed_snapshot",
     "txraft.typed.startup.check_class": "check_class",
     "txraft.typed.startup.new_version": "check_new_version update_advice",
     "txraft.typed.rehearsal": "RehearsedClass",
     "txraft.typed.versions.scripts": "may_change_fit",
+    "txraft.parts.database.typos": "check_sql",
     # The services of a typed class's server.
     "txraft.api.port": "answer_standbys listen",
     "txraft.client.embedded.own_client": "OwnClient",

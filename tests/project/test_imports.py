@@ -79,6 +79,7 @@ RULES = {
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
+    "parts.database.typos": "errors formats.sentences parts.database source_check typed",
     "parts.database.values": "errors parts.database.revision_rules parts.database.times typed.calls.withheld "
     "typed.model.scope typed.values util.fields",
     "parts.jobs": "Machine command helper query client.Remote core.levels errors parts typed.calls.narrowing "

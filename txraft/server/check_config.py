@@ -25,21 +25,21 @@ from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import ComparisonTable
 from txraft.sessions.table import comparisons_after
 from txraft.storage.peeking import Peeked, peek
-from txraft.storage.stopped import Paths, ReadOnlyFiles
+from txraft.storage.stopped import Paths, ReadOnlyFiles, is_about_to_start
 from txraft.user_code.dependencies import with_keys
 from txraft.user_code.fingerprint import Code, code_of
 
 
-def check_fit(plan: Plan, machine: IStateMachine, tries_restore: bool = False) -> list[str]:
+def check_fit(plan: Plan, machine: IStateMachine, is_thorough: bool = False) -> list[str]:
     """
     Check the installed code against the stored data, and return the lines to print for the operator.
 
     These are notes on changed code, keys or versions, or a warning if the data can't be read. This runs no code from a
     source archive. It loads the state and replays the log only after an edit of a class whose objects may be stored.
 
-    :param tries_restore: whether to also restore the newest snapshot with a plugin's changed code.
+    :param is_thorough: whether to also compile a class's SQL, or restore the snapshot with a plugin's changed code.
     :raises ConfigError: the server would refuse to start with this class.
-    :raises CannotStart: the server would stop, because the plugin's `restore` fails.
+    :raises CannotStart: the server would stop, because the plugin's `restore` fails; or a statement is wrong.
     """
     config, plugin = plan.config, plan.plugin
     code = None if isinstance(plugin, ClassPlugin) else code_of(type(machine))
@@ -52,13 +52,16 @@ def check_fit(plan: Plan, machine: IStateMachine, tries_restore: bool = False) -
         if isinstance(plugin, ClassPlugin):
             earlier, load = fingerprints_in(make_history(config).archive), functools.partial(stored_state, plan)
             code, wrong_copy, on_version = features.check_class(plugin.machine, config, data, active, earlier, load)
+            # A wrong statement mustn't keep a server down.
+            if is_thorough and features.has_store(plugin.machine) and not is_about_to_start(config.data_dir):
+                on_version += features.check_sql(plugin.machine, data.first_chunk, data.entries(EntryKind.COMMAND))
     except (StorageError, ValueError) as error:
         return [f"warning: the code wasn't checked against the data in {config.data_dir}: {error}"]
     if wrong_copy:
         return [wrong_copy]
     has_past = data.first_chunk is not None or any(chain(*map(data.entries, (EntryKind.COMMAND, EntryKind.SESSION))))
     # A typed class's snapshots have txraft's own format, and `check_class` has compared their schemas.
-    tries_restore = tries_restore and has_past and not isinstance(plugin, ClassPlugin)
+    tries_restore = is_thorough and has_past and not isinstance(plugin, ClassPlugin)
     on_restore = [*_notes_on_restore(plan, machine, code, data, active)] if tries_restore and code else []
     if has_past and not (active or table.no_code) and wants_protection(plugin, machine) is None:
         return [f"warning: {NEEDS_OPT_IN}", *on_restore]

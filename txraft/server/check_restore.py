@@ -26,7 +26,7 @@ from txraft.server.plan import Plan
 from txraft.server.restore_child import NO_MEMORY, Outcome, Skipped, Trial
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.snapshots import extras_in, snapshot_paths
-from txraft.storage.stopped import ReadOnlyFiles, is_in_use
+from txraft.storage.stopped import ReadOnlyFiles, is_about_to_start
 from txraft.user_code.import_trace import scratch_directory
 from txraft.user_code.launching import search_path
 from txraft.user_code.references import obstacle_of, reference_to
@@ -72,8 +72,8 @@ def check_restore(plan: Plan, machine: IStateMachine, modules: Collection[str], 
 
 def _plan_trial(plan: Plan, machine: IStateMachine, modules: Collection[str], reader: SnapshotFileReader) -> Trial:
     """Return the child's job. :raises Skipped: the trial can't run here."""
-    if os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()) and not is_in_use(plan.config.data_dir):
-        # As in `ExecStartPre`. The server is about to restore the snapshot itself.
+    if is_about_to_start(plan.config.data_dir):
+        # The server is about to restore the snapshot itself.
         raise Skipped("that would only prolong this server's start under systemd")
     if (reference := reference_to(plan.plugin)) is None:
         raise Skipped(obstacle_of(plan.plugin))

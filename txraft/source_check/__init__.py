@@ -11,7 +11,7 @@ the commands, and of the user's functions that they call, with abstract `values`
 `library` describes Python's own functions, and `models` those of pydantic. `contents` infers what plain objects hold,
 and `storing` finds values that no snapshot can hold. `memos` and `raises` recognize harmless idioms. `plugins` and
 `txraft.typed.lint.commands` list the methods to start from. For a plugin, `omissions` finds what its snapshots lose,
-and `undeclared` the interfaces that it doesn't declare.
+and `undeclared` the interfaces that it doesn't declare. `sql` collects a class's statements for `--check-config`.
 
 A false refusal blocks an upgrade, so whatever the check can't resolve counts as harmless.
 """

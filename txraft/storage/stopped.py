@@ -82,6 +82,11 @@ def is_in_use(data_dir: str) -> bool:
     return False
 
 
+def is_about_to_start(data_dir: str) -> bool:
+    """Return whether systemd runs this process while the directory's server is down, as in `ExecStartPre`."""
+    return os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()) and not is_in_use(data_dir)
+
+
 Progress = Callable[[int], None]
 """Called with the number of bytes read since the last call."""
 

@@ -24,6 +24,7 @@ is anonymous and is never synced, so a restarted server can't find it, let alone
 | `extending` | the schema changes that a higher version may make without a migration, or that a migration leaves out |
 | `scripts`, `trial` | an operator's SQL script, and its dry run before it is proposed |
 | `doubts` | warnings about a schema |
+| `typos` | compiles a class's statements for `--check-config` |
 | `blanking` | zeroes unused bytes, to keep deleted data out of snapshots |
 | `importing`, `source_file`, `exporting` | import from and export to an ordinary SQLite file |
 | `column_types`, `conversions` | refuse imported values that don't fit their column's type, and propose an `UPDATE` |

@@ -61,7 +61,7 @@ def plan(old: str, new: str) -> Plan:
     """Return the plan that changes the schema `old` into `new`. Replays rely on the result, so it must never change."""
     if schema.declared(old) == schema.declared(new):
         return Plan((), ())
-    with _empty(old) as before, _empty(new) as after:
+    with empty(old) as before, empty(new) as after:
         found = _compare(before, after)
         return found if found.obstacles else found._replace(obstacles=(*_dry_run(before, found, new),))
 
@@ -78,7 +78,7 @@ def merged(present: str, new: str, declared: str) -> tuple[str, tuple[str, ...]]
     if present == declared:
         return new, plan(present, new).obstacles
     (had, has, wants), obstacles = map(schema.declared, (declared, present, new)), []
-    with _empty(present) as before, _empty(new) as after:
+    with empty(present) as before, empty(new) as after:
         found, wanted = _objects(before), _objects(after)
     for key, each in found.items():
         name = " ".join(key)
@@ -102,7 +102,7 @@ def elements(text: str) -> frozenset[str]:
 
     A trigger whose body changes counts as a different element, but a table that gains a column doesn't.
     """
-    with _empty(text) as connection:
+    with empty(text) as connection:
         found = {name if name.startswith("table ") else sql for name, sql in schema.objects(connection).items()}
         found |= {f"column {table}.{name}" for table, names in columns_of(connection).items() for name in names}
     return frozenset(found)
@@ -121,7 +121,7 @@ def left_out(connection: Connection, new: str, old: Columns) -> tuple[str, ...]:
     Return none unless only simple additions are missing. Any other difference may be a forgotten conversion, such as
     a renamed column that still has its old name. `old` has the columns from before the migration.
     """
-    with _empty(new) as after:
+    with empty(new) as after:
         has, wants = columns_of(connection), columns_of(after)
     # A table with a new name may be the successor of any table that has disappeared.
     origins = {name: {name} if name in old else old.keys() - has for name in has.keys() & wants}
@@ -158,7 +158,8 @@ def extend(connection: Connection, found: Plan) -> None:
 
 
 @contextlib.contextmanager
-def _empty(text: str) -> Iterator[Connection]:
+def empty(text: str) -> Iterator[Connection]:
+    """Open a database in memory with the schema `text` and no rows, as a context manager."""
     with contextlib.closing(Connection(Pages(MemoryFile()))) as connection:
         schema.create(connection, text)
         yield connection
@@ -239,7 +240,7 @@ def _new_column(table: str, column: str, is_strict: bool) -> str:
         if not depth and word in _RULES:
             raise _NeedsMigration(f"{title} has {_RULES[word]}, which can fail at an existing row")
     # SQLite refuses some columns only if the table has a row.
-    with _empty(f'CREATE TABLE t ("txraft column" INTEGER){" STRICT" * is_strict}') as connection:
+    with empty(f'CREATE TABLE t ("txraft column" INTEGER){" STRICT" * is_strict}') as connection:
         connection.own("INSERT INTO t VALUES (0)")
         try:
             connection.run(f"ALTER TABLE t ADD COLUMN {column}", ())

@@ -27,7 +27,7 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
     :raises WrongVersion: the server can't start with this data, and would report the same message.
     :raises ValueError: the chunk or an entry doesn't belong to a typed machine.
     """
-    likely, *others = _possible_schemas(machine, first_chunk, log)
+    likely, *others = possible_schemas(machine, first_chunk, log)
     if not likely:
         return ""
     lineage_of(machine).require_nothing_revived(likely)
@@ -50,12 +50,13 @@ def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[
     This makes the same checks as `require_fit`, except for those of the SQL tables and of late migrations: the cluster
     may have run a script or a deployment that isn't in this log.
     """
-    return _possible_schemas(machine, first_chunk, log)[0]
+    return possible_schemas(machine, first_chunk, log)[0]
 
 
-def _possible_schemas(
+def possible_schemas(
     machine: Any, first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]
 ) -> list[dict[str, Schema]]:
+    """Like `active_schemas`, but also return the alternatives in which an SQL script of the log has failed."""
     head = _head_in(first_chunk)
     return require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
 

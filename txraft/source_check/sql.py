@@ -1,0 +1,117 @@
+"""Finds the constant SQL statements that a machine's methods pass to its database, for `--check-config`."""
+
+from __future__ import annotations
+
+import ast
+import operator
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from txraft.errors import InvalidStatement
+from txraft.source_check.frame import Effects
+from txraft.source_check.interpreter import Interpreter, Run
+from txraft.source_check.ledger import Ledger
+from txraft.source_check.source import Project, Site
+from txraft.source_check.values import NOTHING, UNKNOWN, Arguments, Callee, Value
+
+_ORDERINGS = {ast.Lt: operator.lt, ast.LtE: operator.le, ast.Gt: operator.gt, ast.GtE: operator.ge}
+_IS_STATEMENT = re.compile(r"\s*(select|insert|update|delete|replace|with)\s", re.IGNORECASE).match
+
+
+class SqlRun(Run):
+    """
+    Collects statements while it interprets the methods. `database` is the class whose `execute` counts.
+
+    :ivar statements: each statement's text and the place of its call, by the text's `id`, which identifies its literal.
+    :ivar attempts: the same for the statements that are guarded.
+    :ivar fragments: the literals that a computed text has replaced in a variable, as in `sql += where`.
+    :ivar is_guarded: whether the user's code may catch an `InvalidStatement` from the current statement.
+    """
+
+    def __init__(self, project: Project, database: type) -> None:
+        super().__init__(project, Ledger({}))
+        self.interpreter, self.database, self.is_guarded = _SqlInterpreter, database, False
+        self.statements: dict[int, tuple[str, Site]] = {}
+        self.attempts: dict[int, tuple[str, Site]] = {}
+        self.fragments: set[str] = set()
+        self._results_by_guard: dict[bool, Any] = {False: {}, True: {}}
+
+    def result_of(self, callee: Callee, call: Arguments, is_repeated: bool) -> tuple[Value, Effects]:
+        # A helper such as `self._one(sql)` may get any number of statements, so don't limit its runs.
+        if any(isinstance(it.live, str) and " " in it.live for it in (*call.arguments, *call.keywords.values())):
+            self._counts.clear()
+        self._results = self._results_by_guard[self.is_guarded]
+        return super().result_of(callee, call, is_repeated)
+
+    def site_of(self, sql: str, call: Site, name: str) -> Site:
+        """Return the line on which a statement's literal has `name`, or else its first line, or else `call`."""
+        nodes = ((module, node) for module in self.project.modules() for node in ast.walk(module.tree))
+        # The value of a module's constant comes from the imported module, so it is only equal to its literal.
+        equal = [(module, node) for module, node in nodes if isinstance(node, ast.Constant) and node.value == sql]
+        for module, node in sorted(equal, key=lambda each: each[1].value is not sql):
+            has_name = re.compile(rf"(?<![\w:]){re.escape(name)}\b").search
+            lines = (at for at in range(node.lineno, (node.end_lineno or 0) + 1) if has_name(module.lines[at - 1]))
+            return Site(module.file, next(lines, node.lineno), call.title)
+        return call
+
+
+class _SqlInterpreter(Interpreter):
+    run: SqlRun
+
+    def block(self, body: Sequence[ast.stmt]) -> None:
+        was_guarded, node = self.run.is_guarded, self.statement
+        if body is getattr(node, "body", None):
+            # Any context manager may suppress an exception.
+            handlers = getattr(node, "handlers", ())
+            self.run.is_guarded |= isinstance(node, ast.With) or any(self._may_catch(it.type) for it in handlers)
+        super().block(body)
+        self.run.is_guarded = was_guarded
+
+    def _may_catch(self, node: ast.expr | None) -> bool:
+        if isinstance(node, ast.Tuple):
+            return any(map(self._may_catch, node.elts))
+        if name := (kind := self.evaluate(node)).name.rpartition(".")[2]:
+            return name in [each.__name__ for each in InvalidStatement.__mro__]
+        return not isinstance(kind.live, type)
+
+    def evaluate(self, node: Any) -> Value:
+        value = super().evaluate(node)
+        if isinstance(node, ast.Constant) and type(node.value) is str and _IS_STATEMENT(node.value):
+            # Merging alternatives loses `live`, but keeps the fields of all. See `_choices_in`.
+            return value._replace(fields={(node.value,): NOTHING})
+        if isinstance(node, ast.Attribute | ast.Subscript) and type(value.live) is str and value.place is None:
+            # A builder may have extended the text in a call whose result the interpreter has reused.
+            return value._replace(live=UNKNOWN, fields=None)
+        if isinstance(node, ast.Compare) and len(node.ops) == 1 and "version" in ast.unparse(node):
+            left, right = self.evaluate(node.left).live, self.evaluate(node.comparators[0]).live
+            if type(left) is type(right) is int and (compare := _ORDERINGS.get(type(node.ops[0]))):
+                return value._replace(truth=compare(left, right))
+        return value
+
+    def _assign(self, target: ast.expr, value: Value, source: Any = None) -> None:
+        if isinstance(target, ast.Name) and not _choices_in(value):
+            self.run.fragments |= _choices_in(self._name(target.id))
+        super()._assign(target, value, source)
+
+    def attribute(self, owner: Value, name: str) -> Value:
+        # A branch for an earlier version needn't fit this release's tables.
+        if name == "version" and hasattr(owner.type, "wake_at"):
+            return Value(kind=int, live=owner.type.version)
+        return super().attribute(owner, name)
+
+    def _call_expression(self, node: ast.Call) -> Value:
+        if isinstance(node.func, ast.Attribute) and node.func.attr in ("execute", "executemany"):
+            # If a subclass overrides `execute`, only its call of `super().execute` shows the final text.
+            receiver, method = self._member(node.func.value, "execute")
+            if receiver.is_a(self.run.database) and not method.callees:
+                call, found = self._arguments(node), self.run.attempts if self.run.is_guarded else self.run.statements
+                value, site = call.keywords.get("sql", call.first), self.site._replace(title=self.run.entry[0])
+                for sql in [value.live] if isinstance(value.live, str) else _choices_in(value) - self.run.fragments:
+                    found.setdefault(id(sql), (sql, site))
+        return super()._call_expression(node)
+
+
+def _choices_in(value: Value) -> set[str]:
+    """Return the literal statements among which a condition or a loop has chosen a value."""
+    return {key[0] for key in value.fields or () if type(key) is tuple}
