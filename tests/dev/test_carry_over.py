@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import *
 from txraft import Machine, command
-from txraft.parts import Database, Jobs, Locks, Schedule
+from txraft.parts import Database, Feed, Jobs, Locks, Schedule
 {classes}
 class Shop(Machine):
     {body}
@@ -172,6 +172,15 @@ def test_a_new_attribute_draws_its_own_initial_value(edit):
 
 def test_a_default_that_replaces_none_is_named(edit):
     assert edit(record("n: int | None"), "s.a = [Item(None)]", record("n: int = 9"))[1].filled == {"Item.n": 9}
+
+
+@pytest.mark.gate
+def test_a_feed_keeps_its_order_and_never_repeats_a_number_after_losing_its_events(edit):
+    old, fill = "news: Feed[str] = Feed(3)", "[*map(s.news.append, 'abcd')]"
+    shop, _ = edit(old, fill, "news: Feed[str] = Feed(9)")
+    assert shop.news.read(1) == [(2, "b"), (3, "c"), (4, "d")]
+    shop, state = edit(old, fill, "news: Feed[int]")
+    assert (shop.news.append(1), state.losses["Shop.news"].startswith("3 events")) == (6, True)
 
 
 def test_jobs_follow_the_class_of_their_payload(edit):

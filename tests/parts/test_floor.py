@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.client_bank import Bank
 from tests.support.lone_parts import seconds
 from txraft import Machine, migration
 from txraft.admin.cli.recover import carry_out, disk_state_of, plan_recovery
@@ -228,6 +229,17 @@ def test_a_part_that_a_migration_adds_after_the_recovery_begins_at_the_floor_too
     new.crash("s1")
     new.start("s1")
     assert call(new, Migrated.more.renew, "a", token) is True
+
+
+@pytest.mark.gate
+def test_a_class_without_parts_gets_the_floor_too_since_the_lost_history_may_have_added_one() -> None:
+    old = cluster_of(Bank, size=1)
+    old.start()
+    call(old, Bank.deposit, "ann", 1)
+    new = recovered(old, machine=Bank)
+    new.start("s1")
+    assert call(new, Bank.deposit, "ann", 1) == 2
+    assert new.servers["s1"].machine.floor.value > 1000 * NOW_MS
 
 
 # -- the entry

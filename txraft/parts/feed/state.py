@@ -122,7 +122,8 @@ class Feed(Machine, Generic[T]):
         part. It never skips an event, but raises `EventsLost`.
 
         :param after: the number of the last event that you have, or the result of `last_number`. 0 is the feed's
-            beginning, and None is the present.
+            beginning. With None, this call asks for `last_number`. A blocking client waits for the answer; with any
+            other, `await` the result if you rely on getting each event from then on.
         """
         # Imported here, so that a server doesn't load the clients' code.
         from txraft.parts.feed.following import Follower
@@ -187,6 +188,13 @@ class Feed(Machine, Generic[T]):
         """Skip the numbers that may have been used before a restore. See `txraft.typed.versions.token_floor`."""
         if floor > self._last:
             self._gaps, self._last = [*self._gaps, (self._last, floor)], floor
+
+    def _txraft_continue_after(self, number: int) -> None:
+        """Skip the numbers of a dropped feed of this name, and one more, so that even its last number is refused."""
+        if self._last < number and self._events:
+            self._raise_counters(number + 1)
+        elif self._last < number:
+            self._last = number + 1
 
     def check(self) -> None:
         assert len(self._events) <= self.max_events, "the feed has more than max_events"
