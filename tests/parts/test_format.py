@@ -2,6 +2,7 @@
 The parts' state and commands are a format. A log and a snapshot of each released revision must keep their meaning.
 
 Never change a file in `data`. When a part gets a new revision, add one: `python -m tests.parts.test_format NAME`.
+For `Feed`, the name starts with `feed/`.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from typing import Any
 
 import pytest
 
+from tests.support.feeds import Change, Leases
 from tests.support.lone_parts import seconds
 from txraft import Machine, command
-from txraft.parts import Failed, Jobs, Locks, Schedule, on_failed
+from txraft.core.levels import CURRENT
+from txraft.parts import Failed, Feed, Jobs, Locks, Schedule, on_failed
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.model.parts import parts_in
 from txraft.typed.plugin import TypedPlugin
@@ -211,10 +214,40 @@ def test_the_newest_snapshot_has_a_value_in_every_attribute() -> None:
         assert [name for name in type(parts[path]).__annotations__ if not getattr(parts[path], name)] == []
 
 
+def feed_story() -> list[bytes]:
+    """Return entries for `Leases`, after which every attribute of its feed is in use."""
+    add, floor = Leases.add, TypedStateMachine(Leases).floor_entry("restored")
+    first = [TypedStateMachine(Leases).versions_entry(CURRENT), call(add, names=[*"abc"]), call(Leases.limit, 4)]
+    return [*first, floor, call(Leases.own, "ann"), call(add, names=[*"de"])]
+
+
+def record_feed() -> dict[str, Any]:
+    replica = TypedStateMachine(Leases)
+    log = [[text(entry), apply(replica, index, 5000, entry)] for index, entry in enumerate(feed_story(), 1)]
+    return {"log": log, "end": [*map(text, replica.snapshot())]}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("start", ["log", "snapshot"])
+def test_a_frozen_feed_has_its_events_and_its_numbers(start: str) -> None:
+    frozen, replica = json.loads((DATA / "feed" / "1.json").read_text()), TypedStateMachine(Leases)
+    if start == "snapshot":
+        replica.restore([*map(base64.b64decode, frozen["end"])])
+    for index, (entry, outcome) in enumerate(frozen["log"] if start == "log" else (), 1):
+        assert apply(replica, index, 5000, base64.b64decode(entry)) == outcome
+    feed = replica.machine.changes
+    assert all(getattr(feed, name) for name in Feed.__annotations__)
+    assert feed.read(1) == [(2, Change("b")), (3, Change("c"))]
+    assert feed.read(FLOOR) + feed.read(FLOOR + 1) == [
+        (FLOOR + 1, Change("d", ["ann"])),
+        (FLOOR + 2, Change("e", ["ann"])),
+    ]
+
+
 def test_the_parts_give_no_warning_at_a_start() -> None:
-    assert TypedPlugin(Frozen).doubts() == []
+    assert TypedPlugin(Frozen).doubts() == TypedPlugin(Leases).doubts() == []
 
 
 if __name__ == "__main__":
     with (DATA / f"{sys.argv[1]}.json").open("x") as file:
-        print(json.dumps(record(), indent=0), file=file)
+        print(json.dumps(record_feed() if sys.argv[1].startswith("feed/") else record(), indent=0), file=file)

@@ -38,11 +38,11 @@ class EventType:
 
     def copy(self, event: object) -> Any:
         """Return the event as a follower will get it. :raises TypeError: that would be a different value, or none."""
+        self.require_lossless(event)
         try:
-            self.require_lossless(event)
             copied = self.decode(self._encode_in_order(event))
             require_equal("the event", event, copied)
-        except ValueError as error:
+        except (TypeError, ValueError) as error:
             raise TypeError(f"the event doesn't fit the feed's type: {error}") from None
         return copied
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, Generic, Self, TypeVar
 
 from txraft.client import Remote
@@ -13,7 +14,7 @@ from txraft.parts.feed.events import event_type
 from txraft.parts.feed.state import Feed
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.generics import class_of
-from txraft.util.signals import raise_if_from_handler
+from txraft.util.signals import result_or
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -34,9 +35,12 @@ class Follower(Generic[T]):
         self._version = class_of(proxy.txraft_machine).version
         self._outage = leases.Outage("a follower of a feed")
         self._after = after  # The number of the last event that was fetched.
+        self._predates_feed = False
         self._page: deque[tuple[int, T]] = deque()
         if self._remote.is_blocking:
             self._remote.run(self._start())
+        else:
+            _begin_now(self._remote, self._ask_for_present())
 
     def __iter__(self) -> Self:
         return self
@@ -59,22 +63,32 @@ class Follower(Generic[T]):
         return self._start().__await__()
 
     async def _start(self) -> Self:
-        if self._after is None:
-            try:
-                last = await self._persist(lambda: self._remote.call(self._feed.last_number))
-            except UpgradePending:
-                last = 0
-            self._after = last if self._after is None else self._after
+        await self._persist(self._ask_for_present)
         return self
 
+    async def _ask_for_present(self) -> int:
+        """Return `_after`. If it is unknown, the first answer to any call of this method sets it."""
+        if self._after is None:
+            try:
+                last = await self._remote.call(self._feed.last_number)
+            except UpgradePending:
+                last, self._predates_feed = 0, True
+            self._after = last if self._after is None else self._after
+        return self._after
+
     async def _fill(self) -> None:
-        await self._start()
-        after = self._after
-        assert after is not None
-        page = await self._persist(lambda: self._fetch(after))
+        """Try to fill the empty `_page`."""
+        after = await self._persist(self._ask_for_present)
+        try:
+            page = await self._persist(lambda: self._fetch(after))
+        except EventsLost as lost:
+            if not self._predates_feed or lost.reason == "unreadable":
+                raise
+            self._after = lost.resume_after  # The new feed continues the numbers of a dropped one.
+            return
         # Another task may have fetched the same page in the meantime.
-        if self._after == after:
-            self._after = page[-1][0]
+        if page and self._after == after:
+            self._after, self._predates_feed = page[-1][0], False
             self._page += page
 
     async def _persist(self, attempt: Callable[[], Awaitable[R]]) -> R:
@@ -89,29 +103,38 @@ class Follower(Generic[T]):
                 return result
 
     async def _fetch(self, after: int) -> list[tuple[int, T]]:
-        """Wait for events after a number, and return at least one."""
-        remote, query, outdated = self._remote, self._feed._txraft_page, 0
-        while True:
-            version, first, encoded = await remote.wait(
-                lambda page: page[2] != [] and page[0] > outdated,  # noqa: B023
-                query,
-                after,
-                self._type.digest,
-            )
-            if encoded is None:
-                version, first, encoded = await remote.call(query, after, self._type.description)
-            page: list[tuple[int, T]] = []
+        """Wait for the events after a number. Return none if the servers have switched to a class that may fit."""
+        remote, query, digest = self._remote, self._feed._txraft_page, self._type.digest
+        version, first, encoded = await remote.wait(lambda page: page[2] != [], query, after, digest)
+        if encoded is None:
+            version, first, encoded = await remote.call(query, after, self._type.description)
+        page, cause = list[tuple[int, T]](), None
+        for number, data in enumerate(encoded or (), first):
             try:
-                for number, data in enumerate(encoded or (), first):
-                    page.append((number, self._type.decode(data)))
+                page.append((number, self._type.decode(data)))
             except Exception as error:
-                # A record's own code may raise anything. The next page begins with this event, and reports it.
-                raise_if_from_handler(error)
-                if not page and version >= self._version:
-                    raise EventsLost(after, "unreadable", first) from error
-            if page:
-                return page
+                # A record's own code may raise anything, and so may a signal handler. Only the former recurs.
+                if result_or(None, lambda: [self._type.decode(data)]):  # noqa: B023
+                    raise
+                cause = error
+                break
+        if not page:
             if version >= self._version:
-                raise EventsLost(after, "unreadable", first)
+                raise EventsLost(after, "unreadable", first) from cause
             leases.log.warning("a follower can't read event %d, and waits for version %d", first, self._version)
-            outdated = version
+            await remote.wait(lambda page: page[0] > version, query, after, digest)
+        return page
+
+
+def _begin_now(remote: Remote, request: Coroutine[Any, Any, object]) -> None:
+    """Run a coroutine in the background, and ignore its errors. Unlike a task, it starts before any later call."""
+    if remote.is_asyncio:
+        with contextlib.suppress(Exception):  # This includes the final `StopIteration`.
+            while (future := request.send(None)) is None:
+                pass
+            future.add_done_callback(lambda _: _begin_now(remote, request))
+    else:
+        # Imported here, so that programs that don't use Twisted don't load it.
+        from twisted.internet.defer import Deferred
+
+        Deferred.fromCoroutine(request).addErrback(lambda _: None)
