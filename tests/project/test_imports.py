@@ -126,7 +126,7 @@ RULES = {
     "dev.ports": "config config_values dev.cluster errors interfaces",
     "dev.carry_over": "core deploy.source_archive dev.channel errors formats.sentences parts server.history "
     "sessions storage typed util",
-    "testing.memory": "source_check.check client core.levels errors node.settings parts sessions.results typed "
+    "testing.memory": "source_check.check client core.levels errors node.settings parts sessions typed "
     "machine_extras util.home_loop",
     "testing": "config.plugins config_values core deploy errors features formats interfaces machine_extras net node "
     "seams source_check storage typed user_code.launching util.exports util.tracebacks util.working_directory",
