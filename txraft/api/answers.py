@@ -41,6 +41,7 @@ class Answer(PortWaiter):
     """
 
     __slots__ = ("_charge", "_exchange", "_later", "_method", "_user")
+    _split_bytes = SPLIT_BYTES
 
     def __init__(
         self, exchange: BaseExchange, method: MethodInfo, user: User, later: Later, charge: Charge | None = None
@@ -72,7 +73,7 @@ class Answer(PortWaiter):
         if len(outcome) <= LARGE_BYTES:
             self._send(result_as_json(self._method, outcome))
         else:
-            self._later(self._exchange, self._slice, _json_in_pieces(self._method, outcome), [])
+            self._later(self._exchange, self._slice, _json_in_pieces(self._method, outcome, self._split_bytes), [])
 
     def _require_user(self) -> None:
         """
@@ -99,11 +100,11 @@ class Answer(PortWaiter):
         self._exchange.respond(result)
 
 
-def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
+def _json_in_pieces(method: MethodInfo, outcome: bytes, split_bytes: int) -> Iterator[bytes]:
     """Like `result_as_json`, with the same exceptions, but yield the JSON in pieces."""
     try:
         result = result_in(method, outcome)
-        yield from pieces(result, for_caller=True) if len(outcome) > SPLIT_BYTES else [dumps(result, for_caller=True)]
+        yield from pieces(result, for_caller=True) if len(outcome) > split_bytes else [dumps(result, for_caller=True)]
     except Exception:
         # This fails in the same way, but raises the exception that the caller should get.
         result_as_json(method, outcome)

@@ -34,6 +34,7 @@ class FeedStream(Watch):
     """
 
     __slots__ = ("_after", "_describe", "_empty", "_has_started", "_path")
+    _split_bytes = 96 << 10  # A page is about 64 KiB, and converting it in pieces would take twice as long.
 
     def __init__(self, exchange: BaseExchange, path: str, describe: Describe, user: User, later: Later) -> None:
         self._path, self._describe, self._empty, self._has_started = path, describe, b"", False

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 INLINE_VALUES = 10_000
 """A read of the state that visits more values than this is moved to a forked child."""
 
-INLINE_BYTES = 64 << 10
-"""A method result larger than this is converted to JSON in a forked child."""
+INLINE_BYTES = 96 << 10
+"""A method result larger than this is converted to JSON in a forked child. A feed's page of about 64 KiB isn't."""
 
 MAX_RESULT_BYTES = 16 << 20
 """The maximum size of a method result as JSON. Unlike the state, a result is sent in one piece."""
