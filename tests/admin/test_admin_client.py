@@ -302,6 +302,21 @@ class QuestionTests(ClientTestCase):
         self.servers.handlers[C] = says("degraded")
         self.assertEqual((self.result(client.health())["verdict"]["state"], client.last_asked), ("degraded", C))
 
+    def test_a_wait_for_health_ends_early_only_if_a_bad_release_is_the_only_problem(self) -> None:
+        for codes, has_failed, ends_early in (
+            (["standby_bug"], False, True),
+            (["code_differs"], True, True),
+            (["code_differs"], False, False),
+            (["standby_bug", "voters_down"], False, False),
+        ):
+            verdict = {"state": "degraded", "summary": "Degraded", "problems": [{"code": each} for each in codes]}
+            health = {"verdict": verdict, "servers": [{"code_failed": has_failed}]}
+            self.servers.handlers = {A: lambda path, body, health=health: (200, health)}
+            waiting = self.client(A).health(4)
+            self.servers.pass_time(2)
+            self.assertEqual(waiting.called, ends_early, codes)
+            self.assertEqual(self.result(waiting, 3), health)
+
     def test_among_unavailable_verdicts_that_of_a_member_with_a_leader_is_preferred(self) -> None:
         def says(survived: int | None, leader_id: str | None) -> Any:
             verdict = {"state": "unavailable", "failures_survived": survived}
