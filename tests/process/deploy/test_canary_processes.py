@@ -4,12 +4,12 @@ import json
 
 import pytest
 
-from tests.support.deployed import OLD, Load, deploy, stop
+from tests.support.deployed import OLD, Load, client_of, deploy, stop
 
 pytestmark = [pytest.mark.process, pytest.mark.full]
 
-WITH_FEES = OLD.replace("if amount < 0:", 'if amount < {"load0": 0}[account]:')
-"""It raises KeyError for the second account of `Load`."""
+WITH_FEES = OLD.replace("if amount < 0:", 'if account == "ann" or amount < {"load0": 0}[account]:')
+"""It refuses "ann" deliberately, and raises KeyError for the second account of `Load`."""
 
 
 def restart(server, source, asked):
@@ -20,10 +20,14 @@ def restart(server, source, asked):
 
 def test_a_rollout_stops_at_a_bug_also_when_it_is_retried_and_can_continue_anyway(tmp_path, stack):
     first, second, third = servers = deploy(tmp_path, stack)
+    stop(first)
+    # After this new refusal, the bug counts only because the source archive doesn't have its line.
+    with client_of(second, third) as bank:
+        bank.deposit("ann", 1)
     load = Load(stack, servers)
+    first.start(WITH_FEES)
     line = WITH_FEES[: WITH_FEES.index("load0")].count("\n") + 1
-    for asked in (second, first):
-        done = restart(first, WITH_FEES, asked)
+    for done in (second.raftctl("health", "--wait", "10m"), restart(first, WITH_FEES, first)):
         assert done.returncode == 1
         assert f"Bank.deposit raised KeyError at bank.py:{line}" in done.stdout and "load1" not in done.stdout
     why = first.raftctl("why").stdout

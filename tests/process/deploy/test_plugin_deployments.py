@@ -194,7 +194,8 @@ def test_a_release_that_raises_on_two_standbys_leaves_the_old_code_serving(start
     assert [ask(standbys[0], name)[1] for name in ("poison", "tea")] == ["3", "3"]
     wait_until(lambda: "ZeroDivisionError at " in old.raftctl("health").stdout, "health names the exception")
     assert [host.is_ready() for host in cluster.hosts] == [False, False, True]
-    assert "Degraded" in old.raftctl("health").stdout
+    waited = old.raftctl("health", "--wait", "10m")
+    assert waited.returncode == 1 and "Degraded" in waited.stdout
 
 
 @pytest.mark.full
