@@ -121,6 +121,12 @@ def test_an_event_that_followers_would_not_get_as_it_is_is_refused(kind: Any, ev
     assert (feed.last_number(), feed.read(0)) == (0, [])
 
 
+@pytest.mark.gate
+def test_an_event_that_is_too_large_for_a_reply_is_refused() -> None:
+    with pytest.raises(ValueError, match="use at most"):
+        feed_of(bytes, bytes(33 << 20))
+
+
 class Colour(enum.Enum):
     RED = 1
 

@@ -10,6 +10,9 @@ from txraft.typed.calls.round_trip import ResultCodec, require_equal
 from txraft.typed.calls.untyped import Lost, payload_check
 from txraft.typed.calls.wire import digest
 
+MAX_EVENT_BYTES = 32 << 20
+"""With this limit, each page fits into a reply."""
+
 
 class EventType:
     """
@@ -40,10 +43,12 @@ class EventType:
         """Return the event as a follower will get it. :raises TypeError: that would be a different value, or none."""
         self.require_lossless(event)
         try:
-            copied = self.decode(self._encode_in_order(event))
+            copied = self.decode(data := self._encode_in_order(event))
             require_equal("the event", event, copied)
         except (TypeError, ValueError) as error:
             raise TypeError(f"the event doesn't fit the feed's type: {error}") from None
+        if len(data) > MAX_EVENT_BYTES:
+            raise ValueError(f"the event has {len(data):,} bytes; use at most {MAX_EVENT_BYTES:,}")
         return copied
 
 

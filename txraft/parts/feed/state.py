@@ -55,6 +55,7 @@ class Feed(Machine, Generic[T]):
         Add a copy of the event, and return its number. Call this from a command; clients and queries can't.
 
         :raises TypeError: the event isn't a `T`, or followers would get a different value.
+        :raises ValueError: the event is larger than 32 MiB.
         """
         if RUNNING.scope.is_local and replica_of(root_of(self)):
             raise TypeError("only a command can append to a feed; make the calling method a @command")
