@@ -62,10 +62,11 @@ RULES = {
     "typed.admin.active_code": "admin.cli config core.log deploy.source_archive.archives errors sessions storage "
     "typed user_code util.development",
     "typed.admin": "admin config.plugins errors features machine_extras typed user_code util",
-    "typed.spelling": "core.log sessions.table typed",
+    "typed.spelling": "core.log sessions.table typed util.masking",
     "typed.startup": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed user_code",
     "typed": "core.levels errors formats.sentences interfaces machine_extras source_check user_code util.decorators "
-    "util.development util.duplicates util.durations util.fields util.real_time util.records util.replay util.signals "
+    "util.development util.differences "
+    "util.duplicates util.durations util.fields util.real_time util.records util.replay util.signals "
     "util.failure_log util.masking util.patches util.tracebacks util.written",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
@@ -107,8 +108,10 @@ RULES = {
     "interfaces deploy.rules deploy.texts server.plan "
     "config_values features machine_extras server.check_restore server.history server.stored_state sessions storage",
     "server.check_restore": "config_values deploy errors interfaces node server storage user_code",
-    "server.restore_child": "config.plugins config_values deploy errors interfaces node seams server.service user_code "
-    "util",
+    "server.restore_child": "config.plugins config_values deploy errors interfaces node seams server.isolation "
+    "server.service user_code util",
+    "server.rehearsal": "admin config config_values core deploy errors features interfaces machine_extras node "
+    "server.history server.isolation sessions storage user_code util",
     "server.own_files": "config.disk config_values deploy errors interfaces node server storage user_code",
     "server.own_files_child": "config.plugins config_values core.log deploy node storage user_code util",
     "server.secret_values": "config_values errors user_code.redaction",

@@ -22,8 +22,9 @@ from txraft.errors import CannotStart, ChildFailed, StorageError
 from txraft.interfaces import IStateMachine
 from txraft.node.diagnosis.memory import available_bytes, resident_bytes
 from txraft.server import restore_child
+from txraft.server.isolation import NO_MEMORY, Skipped
 from txraft.server.plan import Plan
-from txraft.server.restore_child import NO_MEMORY, Outcome, Skipped, Trial
+from txraft.server.restore_child import Outcome, Trial
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.snapshots import extras_in, snapshot_paths
 from txraft.storage.stopped import ReadOnlyFiles, is_about_to_start

@@ -13,7 +13,6 @@ import sys
 import traceback
 from collections.abc import Sequence
 from inspect import getattr_static
-from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -28,26 +27,19 @@ from txraft.errors import ChildFailed, FatalError
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import RestoreFailed, Restoring, State, snapshot_of
 from txraft.seams import Snapshot
+from txraft.server.isolation import NO_MEMORY, Skipped, isolate
 from txraft.server.service import describe_failure
 from txraft.user_code.overlay import Overlay
 from txraft.user_code.ownership import is_platform_frame
 from txraft.user_code.redaction import origin_of
 from txraft.user_code.references import Reference, resolve
-from txraft.util.confinement import confine
-from txraft.util.system import resource
 from txraft.util.tracebacks import chain_of
-
-NO_MEMORY = "it needs more than half of the available memory"
 
 _LEAVING_PYTHON = {
     *("ctypes.dlopen", "ctypes.dlsym", "socket.__new__", "os.kill", "os.killpg"),
     *("subprocess.Popen", "os.system", "os.posix_spawn", "os.fork"),
 }
 """The audit events after which the kernel may have denied something, without an `OSError` that shows it."""
-
-
-class Skipped(ChildFailed):
-    """The trial can't run here. That says nothing about the plugin."""
 
 
 class Trial(msgspec.Struct, frozen=True):
@@ -83,23 +75,6 @@ class Outcome(msgspec.Struct, frozen=True):
 def main() -> NoReturn:
     """Run the child process, and exit."""
     child.main(_RestoreChild)
-
-
-def isolate(scratch: str, max_memory_bytes: int) -> None:
-    """Confine this process to `scratch`, and limit its memory. :raises Skipped: this system can't confine it."""
-    os.environ["TMPDIR"] = scratch
-    try:
-        # If memory runs out anyway, the kernel must kill this process, and not the server.
-        Path("/proc/self/oom_score_adj").write_text("1000")
-        confine(scratch)
-    except OSError as error:
-        raise Skipped(
-            f"this system can't keep its writes from the server's files ({error.strerror}); that needs Linux with "
-            "Landlock, on x86-64 or ARM64"
-        ) from None
-    limit, ceiling = resource.getrlimit(resource.RLIMIT_DATA)
-    if not 0 <= limit < max_memory_bytes:
-        resource.setrlimit(resource.RLIMIT_DATA, (max_memory_bytes, ceiling))
 
 
 class _RestoreChild(child.ReplayChild):

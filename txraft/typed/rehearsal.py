@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import functools
+import linecache
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import zip_longest
 from typing import Any
 
 from txraft.errors import WrongVersion
 from txraft.typed.bugs import users_line
-from txraft.typed.calls.methods import STOPPING, decode_outcome, error_name, error_parts, unmarked, unwrap
+from txraft.typed.calls.methods import STOPPING, decode_outcome, error_name, error_parts, place_of, unmarked, unwrap
 from txraft.typed.calls.packs import calls_in, outcomes_in
 from txraft.typed.calls.prefixes import FROM_LEADER
 from txraft.typed.json.json_calls import read_call
 from txraft.typed.spelling import Spelling
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.versions.migration_entries import _problem_of
+from txraft.typed.versions.migration_entries import problem_of
 from txraft.util.differences import Change, Outcome
 from txraft.util.failure_log import Suspect
 
@@ -24,7 +25,9 @@ from txraft.util.failure_log import Suspect
 class RehearsedClass:
     """Observes a replica while it applies the entries of a rehearsal, one at a time."""
 
-    def __init__(self, replica: Any) -> None:
+    def __init__(self, replica: Any, old_lines: Collection[bytes]) -> None:
+        """`old_lines` are the stripped lines of the active code's source."""
+        self._old_lines, self._has_other_refusals = old_lines, False
         self._replica: TypedStateMachine = replica
         self._log = self._replica.bug_log.failure_log
         self._log.standby_since = lambda: 1
@@ -54,7 +57,9 @@ class RehearsedClass:
         except STOPPING:
             raise
         except BaseException as error:
-            return _problem_of(error)
+            # The message of an exception in the user's code may quote a stored secret.
+            place = place_of(error) if self._spelling.has_secrets else ""
+            return f"{type(error).__name__} ({place})" if place else problem_of(error)
         return ""
 
     def counts(self) -> dict[str, int]:
@@ -72,10 +77,12 @@ class RehearsedClass:
 
     def changes(self, command: bytes, old: Outcome, new: Outcome) -> Iterator[Change]:
         """Yield the calls, timers and hooks of the last entry whose outcomes differ from the active code's."""
-        bugs = {it.failure[1:]: f"{os.path.basename(it.path)}:{it.line}" for it in self._suspects if new[1]}
+        suspects = {each.failure[1:]: each for each in self._suspects} if new[1] else {}
+        failing = {place for place, _ in old[1]} ^ {place for place, _ in new[1]}
+        self._has_other_refusals |= bool(failing - {place for place, _ in suspects})
         for place, raised in dict.fromkeys(new[1]):
             if isinstance(place, str) and (place, raised) not in old[1]:
-                yield Change(place, raised, bugs.get((place, raised), ""), lambda: ("", "", ""))
+                yield Change(place, raised, self._bug_at(suspects.get((place, raised))), lambda: ("", "", ""))
         if old[0] is None or new[0] is None:
             return
         calls = calls_in(command)
@@ -84,17 +91,23 @@ class RehearsedClass:
             if before == after:
                 continue
             raised = error_name(after).rpartition(".")[2] if after[:1] == b"!" else ""
-            bug_at = bugs.get((number, raised), "")
+            suspect = suspects.get((number, raised))
             # A bug's message isn't part of the method's behavior, and may name a variable that was renamed.
-            if not (bug_at and (number, raised) in old[1]) and not self._are_equal(call, before, after):
+            if not (suspect and (number, raised) in old[1]) and not self._are_equal(call, before, after):
                 name = found[0] if (found := read_call(call.removeprefix(FROM_LEADER))) else "sql"
-                yield Change(name, raised, bug_at, functools.partial(self._texts, call, before, after))
+                yield Change(name, raised, self._bug_at(suspect), functools.partial(self._texts, call, before, after))
+
+    def _bug_at(self, suspect: Suspect | None) -> str:
+        """Return a bug's file and line, unless it may be a mere consequence; see `txraft.deploy.canary`."""
+        if suspect is None:
+            return ""
+        is_old_line = linecache.getline(suspect.path, suspect.line).strip().encode() in self._old_lines
+        return "" if self._has_other_refusals and is_old_line else f"{os.path.basename(suspect.path)}:{suspect.line}"
 
     def crash(self, command: bytes, old: Outcome, error: BaseException) -> Change:
         """Describe an exception that would stop a server, such as `RecursionError`."""
         (code, line), name = users_line(error), type(error).__name__
-        calls = self._spelling.spell(command) if command else []
-        call = calls[self._replica.txraft_position[1] or 0] if len(calls) == 1 else "; ".join(calls)
+        call = "; ".join(self._spelling.spell(command)) if command else ""
         place = f"{os.path.basename(code.co_filename)}:{line}"
         return Change(call.partition("(")[0] or "wake", name, place, lambda: (call, "", name))
 

@@ -111,17 +111,18 @@ class Spelling:
         secret, only numbers and the classes of exceptions are shown.
         """
         spelled = "".join(self.spell(call))
-        is_secret = self._has_secrets or HIDDEN in spelled or MASK in spelled
+        is_secret = self.has_secrets or HIDDEN in spelled or MASK in spelled
         if outcome[:1] == b"!":
             return (error_name(outcome) if is_secret else error_in(outcome)).removesuffix(": ")
-        if outcome[:1] == b"?" or (text := show_outcome(outcome)) is None:
-            return "a refusal" if outcome[:1] == b"?" else "a value that can't be shown"
+        text = show_outcome(outcome) or ""
         if is_secret and '"' in text:
             return HIDDEN
-        return readable(dumps(_without_secrets(loads(text), _Place.of([("", None)], self._known))))
+        with suppress(ValueError):
+            return readable(dumps(_without_secrets(loads(text), _Place.of([("", None)], self._known))))
+        return "a refusal" if outcome[:1] == b"?" else "a value that can't be shown"
 
     @functools.cached_property
-    def _has_secrets(self) -> bool:
+    def has_secrets(self) -> bool:
         """Whether a command, a parameter or a field of an argument has the name of a secret, and may hold a text."""
         names = [name for name, method in self._methods.items() if is_command(method)]
         for about in map(signature_of, map(self._methods.__getitem__, [*names])):

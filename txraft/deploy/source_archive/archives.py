@@ -10,6 +10,7 @@ the user's modules under their import paths, the data files under `txraft.data`,
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import io
 import json
@@ -178,6 +179,16 @@ def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
     except Exception as error:
         # zipfile has many kinds of errors for a damaged file.
         raise StorageError(f"{path} can't be read: {error}") from error
+
+
+@functools.lru_cache(maxsize=1)
+def source_lines(path: str) -> Collection[bytes]:
+    """Return the stripped lines of an archive's modules; empty if it can't be read."""
+    try:
+        manifest, contents = read(path)
+    except StorageError:
+        return ()
+    return {line.strip() for name in manifest.files for line in contents[name].splitlines()}
 
 
 def superfluous(archives: Sequence[Archive], codes: Collection[Activate]) -> list[Archive]:

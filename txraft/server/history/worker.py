@@ -155,6 +155,7 @@ class ChildReplica:
 
     def __init__(self, task: Task, code: Activate, copy: str, scratch: str) -> None:
         self._task, self._code, self._installed = task, code, None if copy else task.installed
+        self.archive_path = copy
         self._child = Child(copy, os.path.join(scratch, "child"), sys.path, task.silence_s, self.program)
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
@@ -165,14 +166,15 @@ class ChildReplica:
         self._start(Job(self._code, replay, is_directed=True, installed=self._installed))
         self._child.receive()
         if reader is not None:
-            self._send(Kind.SESSIONS, [*reader.sessions(), None])
-            self._send(Kind.CHUNK, iter(reader.next_chunk, None))
-            self._send(Kind.CHUNK, [None])
+            self.tell(Kind.SESSIONS, [*reader.sessions(), None])
+            self.tell(Kind.CHUNK, iter(reader.next_chunk, None))
+            self.tell(Kind.CHUNK, [None])
 
     def _start(self, job: Job) -> None:
         self._child.start(job)
 
-    def _send(self, kind: Kind, pieces: Iterable[bytes | None]) -> None:
+    def tell(self, kind: Kind, pieces: Iterable[bytes | None]) -> None:
+        """Send the child these pieces, and wait until it has processed each."""
         for piece in pieces:
             self._child.send(kind, piece)
             self._child.receive()
@@ -184,7 +186,7 @@ class ChildReplica:
             yield frame
 
     def apply(self, runs: Iterable[EntryRun]) -> None:
-        self._send(Kind.RUNS, channel.encode_runs(runs))
+        self.tell(Kind.RUNS, channel.encode_runs(runs))
 
     def digest(self) -> DigestReport:
         [(_, data)] = self.ask(Kind.DIGEST)

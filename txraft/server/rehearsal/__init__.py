@@ -5,6 +5,6 @@
 - `window` chooses the *window*, the range of entries to compare.
 - `rehearsing` lets `txraft.server.history` compute the state before the window. Two children then restore that state,
   and apply the window in lockstep.
-- `child` is the main program of these children. Only they run the user's code, and only the kernel-confined way of
-  `txraft.server.restore_child`. `txraft.typed.rehearsal` has their knowledge of typed classes.
+- `child` is the main program of these children. Only they run the user's code, confined by `txraft.server.isolation`.
+  `txraft.typed.rehearsal` has their knowledge of typed classes.
 """

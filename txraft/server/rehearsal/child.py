@@ -31,7 +31,7 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, ConfigError, MachineError, WrongVersion
 from txraft.interfaces import IStateMachine
 from txraft.machine_extras import extras_of, is_typed
-from txraft.server.restore_child import NO_MEMORY, Skipped, isolate
+from txraft.server.isolation import NO_MEMORY, Skipped, isolate
 from txraft.sessions.comparisons import DigestReport
 from txraft.sessions.table import decode_entry
 from txraft.user_code.fingerprint import code_of
@@ -57,6 +57,7 @@ class Role(msgspec.Struct, frozen=True):
 
     max_memory_bytes: int
     release: Release | None = None
+    old_lines: frozenset[bytes] = frozenset()
 
 
 def main() -> NoReturn:
@@ -89,7 +90,10 @@ class _RehearsalChild(child.ReplayChild):
         return machine
 
     def _follow(self, machine: Any, request: ReplayRequest) -> None:
-        self._calls = features.RehearsedClass(machine) if is_typed(machine) else _Plugin(machine, self._plugin)
+        old_lines = self._role.old_lines
+        self._calls = (
+            features.RehearsedClass(machine, old_lines) if is_typed(machine) else _Plugin(machine, self._plugin)
+        )
         state, expected = self._restore(machine, request), list[Outcome]()
         for kind, data in self._frames():
             if kind is Kind.JOB:

@@ -53,7 +53,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run `raftctl rehearse`. Return the exit status."""
-    from txraft.server.rehearsal.rehearsing import Release, rehearse
+    from txraft.server.rehearsal.child import Release
+    from txraft.server.rehearsal.rehearsing import rehearse
 
     screen, started_s = Screen(sys.stdout, sys.stderr, options.json), time.monotonic()
     config = _read_config(path := options.config or default_file())

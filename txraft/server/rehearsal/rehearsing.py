@@ -26,10 +26,10 @@ from txraft.server.history.replay_plan import Refused, ReplayPlan
 from txraft.server.history.replaying import BACKUP, Replayer
 from txraft.server.history.service import MIN_SILENCE_S, Task, make_history
 from txraft.server.history.worker import ChildReplays, ChildReplica
+from txraft.server.isolation import NO_MEMORY, Skipped
 from txraft.server.rehearsal import child
 from txraft.server.rehearsal.child import OF_SNAPSHOT, Release, Role
 from txraft.server.rehearsal.window import NO_CODE, Window, copy_log, find_window, is_before
-from txraft.server.restore_child import NO_MEMORY, Skipped
 from txraft.sessions.comparisons import DigestReport, differing_parts
 from txraft.storage.files import Syncs
 from txraft.storage.peeking import ATTEMPTS
@@ -127,10 +127,11 @@ class _Rehearsal:
         window, replayer, report = self._window, self._replayer, self._report
         code = window.ranges[-1].code or NO_CODE
         os.mkdir(directory := os.path.join(self._scratch, "release"), 0o700)
-        new = _Child(msgspec.structs.replace(self._role, release=release), self._task, code, "", directory)
         with _active_code():
             if not (old := self._children.replicas(code, None)):
                 raise ChildFailed(f"this server has no source archive of code {code.fingerprint}")
+            role = Role(self._role.max_memory_bytes, release, frozenset(archives.source_lines(old[0].archive_path)))
+            new = _Child(role, self._task, code, "", directory)
             with closing(_Pair(old[0], new, os.path.join(self._scratch, BACKUP))) as pair:
                 try:
                     replayer.resume(pair, [it for it in window.checkpoints if it.at.index >= window.first_index])
@@ -232,7 +233,8 @@ class _Pair:
             for piece in channel.encode_runs(batch):
                 [(_, outcomes)] = self._old.ask(Kind.OUTCOMES, piece)
                 with _release():
-                    [] = [*self._new.ask(Kind.OUTCOMES, outcomes), *self._new.ask(Kind.RUNS, piece)]
+                    self._new.tell(Kind.OUTCOMES, [outcomes])
+                    self._new.tell(Kind.RUNS, [piece])
 
     def digest(self) -> DigestReport:
         old = self._old.digest()

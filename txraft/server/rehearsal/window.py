@@ -44,7 +44,7 @@ class Window(ReplayPlan):
         self._fit_index = 1
         super().__init__(archive, request, lambda index: None, start)
         changed_index = max(self._fit_index, self.ranges[-1].first_index if len(self.ranges) > 1 else 0)
-        self.first_index = max(self._since_index, changed_index + 1)
+        self.first_index = min(max(self._since_index, changed_index + 1), self.index)
         self.changed_index = changed_index if self._call_index < changed_index else 0
 
     def _record_run(self, run: EntryRun) -> None:
