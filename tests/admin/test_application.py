@@ -254,19 +254,19 @@ class Forker:
 
 
 def test_only_large_work_is_left_to_a_child(site):
-    site.raftctl("call fill 3000")
+    site.raftctl("call fill 4000")
     forker = site.admin.operations.feature(application.Application)._forker = Forker()
-    page = site.admin.post("/v1/state/page", {"path": ["guests"], "offset": 2999}).json
-    preview = '{"name": "é2999", "stays": [[2999, 86400]]}'
-    assert (page["size"], page["items"]) == (3000, [{"key": "2999", "type": "Guest", "size": 2, "preview": preview}])
+    page = site.admin.post("/v1/state/page", {"path": ["guests"], "offset": 3999}).json
+    preview = '{"name": "é3999", "stays": [[3999, 86400]]}'
+    assert (page["size"], page["items"]) == (4000, [{"key": "3999", "type": "Guest", "size": 2, "preview": preview}])
     root = site.admin.post("/v1/state/page", {}).json
     assert [(each["key"], each["type"]) for each in root["items"]][::2] == [("balances", "dict"), ("mails", "Jobs")]
     assert len(root["items"][1]["preview"]) == 203
     assert site.admin.post("/v1/state", {"path": ["guests", "7", "name"]}).json == "é7"
     assert site.admin.post("/v1/state", {"path": ["guests", "x"]}).code == 404
-    assert (forker.jobs, len(site.node.machine.machine.guests)) == (0, 3000)
-    assert len(site.admin.post("/v1/state", {}).json["guests"]) == 3000
-    assert len(json.loads(site.admin.post("/v1/call", {"method": "everybody"}).json["result_json"])) == 3000
+    assert (forker.jobs, len(site.node.machine.machine.guests)) == (0, 4000)
+    assert len(site.admin.post("/v1/state", {}).json["guests"]) == 4000
+    assert len(json.loads(site.admin.post("/v1/call", {"method": "everybody"}).json["result_json"])) == 4000
     assert forker.jobs == 2
 
     def die(job):

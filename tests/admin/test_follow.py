@@ -8,6 +8,7 @@ from twisted.internet.task import deferLater
 from tests.support.typed_site import Site
 from txraft import Machine, command
 from txraft.parts import Feed, Jobs
+from txraft.typed.admin.application import Application
 
 
 class Board(Machine):
@@ -39,6 +40,14 @@ def test_each_later_event_is_one_line_until_ctrl_c(site):
     assert out.getvalue() == '2 ["b\\n\\u001b\\u009bé"]\n3 ["c"]\n'
     lines = [json.loads(line) for line in json_out.getvalue().splitlines()]
     assert lines == [{"number": number, "event": [text]} for number, text in enumerate(["a", "b\n\x1b\x9bé", "c"], 1)]
+
+
+@pytest.mark.full
+def test_a_full_page_is_converted_without_a_child(site):
+    site.post(*["x" * 25_000] * 3)
+    site.admin.operations.feature(Application)._forker = object()  # It can't run a job.
+    answer = site.admin.post("/v1/watch", {"method": "notes.read", "arguments": {"after": 0}}).json
+    assert [number for number, _ in json.loads(answer["result_json"])] == [1, 2, 3]
 
 
 @pytest.mark.full

@@ -186,6 +186,17 @@ def test_a_stream_needs_a_user_and_ends_when_the_user_is_removed(board):
     assert (numbers(client), last_problem(client)["status"]) == ([1], 401)
 
 
+def test_the_document_describes_the_stream_and_its_events(board):
+    document = board.ask("GET", "/openapi.json").json
+    operation = document["paths"][NOTES]["get"]
+    assert [each["name"] for each in operation["parameters"]] == ["after", "Last-Event-ID"]
+    schema = operation["responses"]["200"]["content"]["text/event-stream"]["schema"]
+    validator = jsonschema.Draft202012Validator(schema | {"components": document["components"]})
+    assert (validator.is_valid({"text": "a"}), validator.is_valid({"text": 1})) == (True, False)
+    assert ("410" in operation["responses"], "503" in operation["responses"]) == (True, False)
+    assert "410" not in document["paths"]["/call/notes.read"]["get"]["responses"]
+
+
 # -- deployments
 
 

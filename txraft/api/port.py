@@ -255,7 +255,7 @@ class Api:
             has_users = self._host.logins.present() is not ANYBODY
             key = exchange.parts, has_users
             if key not in self._documents:
-                self._documents[key] = dumps(document(about, served.values(), has_users))
+                self._documents[key] = dumps(document(about, served, has_users))
             exchange.respond(self._documents[key])
 
     def _call(self, exchange: BaseExchange, method: MethodInfo, query: bytes, user: User) -> None:
