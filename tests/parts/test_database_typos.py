@@ -20,7 +20,7 @@ CREATE TABLE tenants (id INTEGER PRIMARY KEY, name TEXT, unit_price INTEGER, lin
 CREATE VIEW cheap AS SELECT name FROM tenants WHERE unit_price < 5;
 """
 PROGRAM = """
-import contextlib, enum, sqlite3
+import contextlib, enum, sqlite3, time
 from typing import ClassVar
 from txraft import Machine, command, errors, migration, query
 from txraft.parts import ConstraintError, Database, DatabaseError
@@ -90,6 +90,9 @@ FOUND = {
     "subclass": shop(
         "self.db.all()", f"class Rows(Database):\n  def all(self): self.execute({TYPO})  # here", database="Rows"
     ),
+    "query with a clock": shop(
+        "pass", members=f"@query\ndef late(self):\n    return time.time(), self.db.execute({TYPO})  # here"
+    ),
     "metrics": shop("pass", members=f"def metrics(self):\n    self.db.execute({TYPO})  # here"),
     "other exception": shop(
         f"try:\n    self.db.execute({TYPO})  # here\nexcept (ConstraintError, errors.LockLost, KeyError):\n    pass"
@@ -137,6 +140,7 @@ PASSING = {
     "extended by a closure": shop(
         'sql = "SELECT 1 WHERE"\ndef add():\n    nonlocal sql\n    sql += " 1"\nadd()\nself.db.execute(sql)'
     ),
+    "extended item": shop('texts = ["SELECT id"]\ntexts[0] += " FROM tenants"\nfor it in texts: self.db.execute(it)'),
     "joined": shop('words = ["SELECT name"]\nwords.append("FROM tenants")\nself.db.execute(" ".join(words))'),
     "cut": shop('self.db.execute("SELECT 1,"[:-1])\nself.db.execute("SELECT 1,".rstrip(","))'),
     "placeholder": shop('sql = "SELECT 1" if name else ""\nif sql:\n    self.db.execute(sql)'),

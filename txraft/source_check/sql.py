@@ -90,8 +90,8 @@ class _SqlInterpreter(Interpreter):
         return value
 
     def _assign(self, target: ast.expr, value: Value, source: Any = None) -> None:
-        if isinstance(target, ast.Name) and not _choices_in(value):
-            self.run.fragments |= _choices_in(self._name(target.id))
+        if isinstance(target, ast.Name | ast.Subscript) and not _choices_in(value):
+            self.run.fragments |= _choices_in(super().evaluate(target))
         super()._assign(target, value, source)
 
     def attribute(self, owner: Value, name: str) -> Value:

@@ -101,7 +101,7 @@ def _describe(error: DatabaseError, sql: str, connection: Connection) -> tuple[s
         names = [row[1] for each in tables for row in connection.own(f"PRAGMA table_xinfo({quoted(each)})")]
     name, others = lower(missing[2]), sorted({*map(lower, names)} - {lower(missing[2])})
     is_typo = any(_is_one_slip_apart(name, each) for each in others)
-    return text + suggestion(name, others), missing[2], is_typo
+    return text if text.endswith("?") else text + suggestion(name, others), missing[2], is_typo
 
 
 def _is_one_slip_apart(one: str, other: str) -> bool:
