@@ -233,7 +233,8 @@ def test_after_a_migration_only_the_declared_tables_count(load):
     members += "    self.db.execute('UPDATE tenants SET line1 = 1')"
     options = {"top": "import shop_v1", "members": members, "version": 2, "schema": SCHEMA.replace("line1", "street")}
     assert verdict(load(running("SELECT street FROM tenants", **options), shop_v1=old), log) == ([], [])
-    assert "no such table: audit" in verdict(load(running("SELECT * FROM audit", **options)), log)[0][0]
+    [fault], _ = verdict(load(running("SELECT * FROM audit", **options)), log, is_in_snapshot=True)
+    assert "no such table: audit" in fault
 
 
 @pytest.mark.full
