@@ -15,6 +15,8 @@ import pytest
 
 from tests.support.busy_site import BusySite, Mill
 from tests.support.json_calls import Cat, Colour, Dog, Options, Point, Row, echo_of
+from tests.support.loaded_shops import Shops, loader
+from tests.support.renumbered import OLD, SWAPPED, new_source
 from tests.support.simulated_api import PASSWORD, Ports
 from tests.support.simulated_clients import Network
 from txraft import Machine, command, helper, query
@@ -423,3 +425,23 @@ def test_a_server_of_the_previous_release_gets_no_keyed_call(monkeypatch):
     with pytest.raises(UpgradePending, match="s1:1"):
         site.call(idempotent(Wallet.pay, "k"), 1)
     assert site.call(Wallet.count) == 0
+
+
+def test_a_key_outlives_a_migration_for_old_and_new_clients(tmp_path, monkeypatch):
+    load = loader(tmp_path, monkeypatch)
+    old = load(OLD)
+    new, shops = load(new_source(SWAPPED, old.__name__)), Shops(old, size=1)
+    assert shops.call(old, idempotent(old.Shop.set, "a"), old.Status.PAID) == "PAID"
+    assert shops.call(old, idempotent(old.Shop.note, "b"), old.Note("hi")) == "hi"
+    shops.deploy(new)
+    # The servers now refuse this client's new calls of `set`.
+    assert shops.call(old, idempotent(old.Shop.set, "a"), old.Status.PAID) == "PAID"
+    with pytest.raises(KeyReused):
+        shops.call(new, idempotent(new.Shop.note, "b"), new.Note("ho"))
+    assert shops.call(new, idempotent(new.Shop.note, "b"), new.Note("hi")) == "hi"
+    # This client learns the method's mark from a refusal, which must leave the key unused.
+    alone = load(new_source(SWAPPED))
+    assert shops.call(alone, idempotent(alone.Shop.set, "c"), alone.Status.NEW) == "NEW"
+    shops.call(new, new.Shop.set, new.Status.PAID)
+    assert shops.call(new, idempotent(new.Shop.set, "c"), new.Status.NEW) == "NEW"
+    assert shops.call(new, new.Shop.name) == "PAID"
