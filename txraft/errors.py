@@ -137,8 +137,8 @@ class OutcomeUnknown(Refusal):
     The command may be in the log, but this server can't tell whether it will be committed, or what its result was.
 
     The command can still commit later, even after a query has found no trace of it. Repeat it only if it is idempotent,
-    for example because it has an id, or in the same session with the same sequence number. A client's next call is a
-    new command; see docs/clients.md#repeat-a-command-safely.
+    for example because it has a key or an id, or in the same session with the same sequence number. A client's next
+    call is a new command; see docs/clients.md#repeat-a-command-safely.
 
     :ivar index: the command's index in the log; 0 if this server doesn't know it.
     """
