@@ -243,10 +243,12 @@ def test_a_stream_continues_with_the_event_type_of_a_migration(world):
     for name in "s1", "s2":
         world.deploy(name, fed_migrated)
     world.run(0.5)
-    client = follow(world.ports, SALES, "s1")
+    clients = [follow(world.ports, SALES, name) for name in ("s1", "s2")]
+    clients[1].connection.pauseProducing()  # It has no watch during the switch, and so doesn't notice it.
     sell(world, 1, "s1")
     world.deploy("s3", fed_migrated)
     world.wait(lambda: world.all_serve(fed_migrated))
     sell(world, 2, "s1")
+    clients[1].connection.resumeProducing()
     world.run(1)
-    assert (events(client), client.is_closed) == ([(1, 1), (2, "2")], False)
+    assert [(events(each), each.is_closed) for each in clients] == [([(1, 1), (2, "2")], False)] * 2

@@ -69,14 +69,13 @@ def test_a_client_resumes_at_another_server(tmp_path, stack, machine):
 def test_a_slow_client_is_not_buffered_and_a_lost_one_is_forgotten(tmp_path, stack, machine):
     [server], ports = start(tmp_path, stack, 1)
     leases, count = stack.enter_context(connect(machine, f"127.0.0.1:{server.client_port}")), 300
-    for number in range(count):
-        leases.take(str(number), "x" * 100_000)  # Each event is a page.
-    with contextlib.ExitStack() as clients:
-        slow, quick = subscribe(clients, ports[server.id], b"0"), subscribe(clients, ports[server.id], b"0")
-        expected = [b"after", *(b"%d" % each for each in range(1, count + 1))]
-        assert [quick.readline().split()[0] for _ in expected] == expected
-        assert count <= queries(server) < 1.6 * count
-        assert [slow.readline().split()[0] for _ in expected] == expected
+    with contextlib.ExitStack() as client:
+        slow = subscribe(client, ports[server.id], b"0")
+        assert slow.readline() == b"after 0\n"
+        for number in range(count):
+            leases.take(str(number), "x" * 100_000)  # Each event is a page.
+        assert 0 < queries(server) < count * 0.8, "only what fits into the socket's buffers has been fetched"
+        assert [int(slow.readline().split()[0]) for _ in range(count)] == [*range(1, count + 1)]
 
     def is_quiet():
         before = queries(server)
