@@ -31,7 +31,7 @@ def site(monkeypatch):
 @pytest.mark.gate
 def test_each_later_event_is_one_line_until_ctrl_c(site):
     site.post("a")
-    (present, out, err), (past, json_out, _) = site.begin("follow notes"), site.begin("follow notes --after 0 --json")
+    (present, out, err), (past, json_out, _) = site.begin("follow notes"), site.begin("follow --after 0 --json")
     site.run(1)
     site.post("b\n\x1b\x9bé", "c")
     site.run(1)
@@ -56,7 +56,7 @@ def test_lost_events_and_wrong_names_are_errors(site):
     status, out, err = site.raftctl("follow notes --after 0 --json")
     assert (status, json.loads(out)["error"]["exception"], "\n" in out) == (1, "EventsLost", False)
     assert "the events after 0 are gone" in err and "--after 1" in err
-    for name in "mails", "post", "":
+    for name in "mails", "post":
         status, out, err = site.raftctl(f"follow {name}")
         assert (status, out, f'Board has no feed "{name}"' in err, "notes" in err) == (2, "", True, True), err
 

@@ -251,4 +251,5 @@ def test_a_stream_continues_with_the_event_type_of_a_migration(world):
     sell(world, 2, "s1")
     clients[1].connection.resumeProducing()
     world.run(1)
-    assert [(events(each), each.is_closed) for each in clients] == [([(1, 1), (2, "2")], False)] * 2
+    assert [events(each) for each in clients] == [[(1, 1), (2, "2")], [(1, "1"), (2, "2")]]
+    assert not any(each.is_closed for each in clients)

@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         '--json, a line is {"number": ..., "event": ...}. If the next event is gone, the exit status is 1.'
     )
     parser.epilog = "Example: raftctl follow changes --after 1200"
-    parser.add_argument("feed", nargs="?", default="", metavar="FEED", help="the feed's attribute in your class")
+    parser.add_argument("feed", nargs="?", default="", metavar="FEED", help="the feed's name (default: the only feed)")
     parser.add_argument("--after", type=_number, metavar="N", help="start after this event (default: the present)")
     connection.add_arguments(parser)
 
@@ -43,6 +43,7 @@ def run(options: argparse.Namespace) -> int:
         screen.json_indent = None  # An error is one line, too.
         about = await client.methods()
         feeds = about.get("feeds", [])
+        options.feed = options.feed or (feeds[0] if len(feeds) == 1 else "")
         if options.feed not in feeds:
             advice = suggestion(options.feed, feeds) or "; `raftctl call` lists its parts"
             screen.failed(BadArgument(f"{about['name']} has no feed {quoted(options.feed)}{advice}", ""))
