@@ -75,7 +75,9 @@ async def command_s(servers: list[Server], client: Any, begin: Callable[[], Asyn
             pass
 
     tasks = [asyncio.create_task(wait()) for _ in range(IDLE)]
-    await asyncio.sleep(2)
+    # These round trips outlast those with which the waiting starts.
+    for _ in range(20):
+        await client.call(Leases.unchanged)
     with cpu_times([each.process for each in servers]) as used:
         for _ in range(COMMANDS):
             await client.call(Leases.increment)
@@ -87,7 +89,7 @@ async def command_s(servers: list[Server], client: Any, begin: Callable[[], Asyn
 
 
 async def idle(servers: list[Server], address: str, turns: int) -> None:
-    async with AsyncClient(Leases, address) as client:
+    async with AsyncClient(Leases, address, timeout=60) as client:
         kinds = client.part(Leases.changes).follow, lambda: client.watch(Leases.unchanged)
         pairs = [[await command_s(servers, client, each) for each in kinds] for _ in range(turns)]
     report(f"a command with {IDLE:,} idle followers, beside watches", pairs)
@@ -100,8 +102,9 @@ def main() -> None:
     in_process(turns)
     with typed_cluster("feed_machine:Leases", ROOT) as servers:
         address = json.loads(client_options(servers))["servers"]
-        follow(servers, address, turns)
+        # This comes first, because the servers' periodic digests of a full feed would count as the commands' time.
         asyncio.run(idle(servers, address, turns))
+        follow(servers, address, turns)
 
 
 if __name__ == "__main__":

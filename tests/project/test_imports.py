@@ -83,6 +83,8 @@ RULES = {
     "parts.database.typos": "errors formats.sentences parts.database source_check typed",
     "parts.database.values": "errors parts.database.revision_rules parts.database.times typed.calls.withheld "
     "typed.model.scope typed.values util.fields",
+    "parts.feed": "Machine helper query client.Remote errors parts typed.calls typed.model.machine typed.model.parts "
+    "typed.model.scope typed.values.generics util.signals",
     "parts.jobs": "Machine command helper query client.Remote core.levels errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
     "typed.model.revisions typed.values.encoding typed.values.records util.exports util.fields util.signals",

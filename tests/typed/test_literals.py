@@ -86,6 +86,12 @@ WITHOUT_EFFECT = {
         "if name in self.prices: print(self.prices[name], len(self.prices))",
     ),
     "a limit": ("mails.max_jobs", MAILS, "self.mails.put(name)"),
+    "a feed's limit": (
+        "news.max_events",
+        "news: Feed[str] = Feed(N)",
+        "self.news.append(name)",
+        "from txraft.parts import Feed",
+    ),
     "a limit in __init__": ("mails.max_jobs", "mails: Jobs[str]\ndef __init__(self):\n    self.mails.set_limits(N)"),
     "another queue's limit is set": ("mails.max_jobs", MAILS + "\nsms: Jobs[str]", "self.sms.set_limits(3)"),
     "a subclass's limit": ("mails.max_failed", "mails: Mails", "pass", "class Mails(Jobs[str]):\n    max_failed = N"),
