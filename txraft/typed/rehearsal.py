@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator
 from itertools import zip_longest
 from typing import Any
 
+from txraft.core.levels import CURRENT
 from txraft.errors import WrongVersion
 from txraft.typed.bugs import users_line
 from txraft.typed.calls.methods import STOPPING, decode_outcome, error_name, error_parts, place_of, unmarked, unwrap
@@ -43,10 +44,10 @@ class RehearsedClass:
         replica = self._replica
         if why := replica.class_refusal or replica.meaning_refusal:
             raise WrongVersion(why)
-        if not (replica.active and replica.is_version_pending):
+        if not replica.is_version_pending:
             return 0
-        # Reuse the entry after the second restore, because initial values may be random.
-        self._upgrade = self._upgrade or replica.versions_entry(replica.active.level)
+        # The servers will have this txraft by then. A second restore reuses the entry, whose values may be random.
+        self._upgrade = self._upgrade or replica.versions_entry(CURRENT)
         replica.apply(replica.position[0], [self._upgrade], replica.position[1])
         return replica.version_in_force
 

@@ -60,6 +60,11 @@ def run(options: argparse.Namespace) -> int:
     config = _read_config(path := options.config or default_file())
     directories = [os.path.dirname(os.path.abspath(path))] if path else []
     become_owner(config.data_dir, config.core_map_file)
+    if not os.access(os.getcwd(), os.R_OK | os.X_OK):
+        # Otherwise the search for the new code could end at the old code.
+        raise TxraftError(
+            f"the owner of {config.data_dir} can't read {os.getcwd()}; run this in a directory that it can"
+        )
     # Like Ctrl-C, so that the temporary copies of the data are deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     release = Release(config.state_machine, directories, config.machine_options)

@@ -102,9 +102,10 @@ class _Rehearsal:
         window = self._window = find_window(archive, config.server_id, since, is_typed)
         if not (window.ranges[-1].code or NO_CODE).fingerprint:
             raise TxraftError(_NO_CODE)
-        # Leave the other half to the running server, which may fork for a snapshot.
+        # Leave the other half to the running server, which may fork for a snapshot. A typed class's snapshot says
+        # little about its memory, because it includes the rows of a `Database`.
         self._role = Role(available_bytes() // 4)
-        if self._role.max_memory_bytes < resident_bytes() + max(each.size for each in archive.look().starts[-1:]):
+        if self._role.max_memory_bytes < resident_bytes() + (0 if is_typed else window.start.size):
             raise Skipped(f"the rehearsal can't run here: {NO_MEMORY}")
         request = msgspec.structs.replace(window.request, index=window.first_index, code=None)
         silence_s = max(MIN_SILENCE_S, config.snapshot_child_timeout / 1000)
