@@ -1,5 +1,6 @@
 """Commands with an idempotency key. tests/process/clients/test_idempotent_processes.py has the real clients."""
 
+import array
 import asyncio
 import dataclasses
 import datetime as dt
@@ -205,9 +206,11 @@ def test_a_salting_validator_or_a_random_default_doesnt_disturb_a_retry(cluster)
 
 def test_objects_that_only_a_validator_understands_are_compared_by_their_values(cluster):
     multiply = idempotent(cluster.connect().multiply, "k")
-    assert multiply(range(1, 3)) == multiply([1, 2]) == 2
+    # Only their middles differ, which an abbreviated `repr` omits.
+    one, other = (array.array("i", [*[1] * 20, number, *[1] * 20]) for number in (2, 3))
+    assert multiply(one) == multiply([*one]) == 2
     with pytest.raises(KeyReused):
-        multiply(range(1, 4))
+        multiply(other)
 
 
 def test_a_models_default_that_was_changed_in_place_is_part_of_the_call(cluster):
@@ -375,6 +378,16 @@ def test_concurrent_calls_at_all_servers_run_once_although_the_leader_crashes(cr
     numbers = [{result_of(Wallet.pay, outcome).number for [outcome] in same_key} for same_key in calls]
     assert sorted(map(sorted, numbers)) == [[1], [2], [3]]
     assert site.call(Wallet.count) == 3
+
+
+def test_keyed_calls_keep_their_keys_among_calls_that_are_packed():
+    site = Site()
+    client = site.network.client(10, Wallet, servers="s1:1")
+    for method in [Wallet.pay, Wallet.pay, idempotent(Wallet.pay, "k")]:
+        calls = [site.begin(each, 1, client=client) for each in [Wallet.pay, Wallet.pay, method] * 10]
+        assert site.cluster.run_until(lambda calls=calls: all(calls), 20)
+    assert client.protocol.calls.in_flight.costs is not None
+    assert site.call(Wallet.count) == 81
 
 
 def test_a_call_may_be_repeated_after_an_unknown_outcome():

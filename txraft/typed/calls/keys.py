@@ -10,9 +10,9 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from txraft.typed.calls.methods import Method, decode_call, signature_of, unwrap
+from txraft.typed.calls.methods import Method, decode_call, encode_valid_call, signature_of, unwrap
 from txraft.typed.calls.wire import Key, digest
-from txraft.typed.json.identities import OPAQUE, identity_of_call
+from txraft.typed.json.identities import identity_of_call
 from txraft.util.signals import result_or
 
 KEY_PATTERN = "^[!-~](?:[ -~]{0,253}[!-~])?$"
@@ -38,7 +38,12 @@ def key_for(name: bytes, method: Method, args: Any, kwargs: Any, call: bytes) ->
     arrived = decode_call(about, kind, unwrap(call) or call)
     values = {each: getattr(arrived, each) for each, value in passed.items() if value is not parameters[each].default}
     meant = written = identity_of_call(method.__name__, defaults, values)
-    if about.validators:
-        # A validator may return a different value each time, such as a salted hash. It may also accept any object.
-        written = result_or(meant, lambda: identity_of_call(method.__name__, defaults, passed))
-    return Key(name, digest(meant if OPAQUE in written else written), digest(meant))
+    # A validator may return a different value each time, such as a salted hash, so also hash its input. But it may
+    # accept any object, such as an iterator, and only those that could be sent have a reliable identity.
+    if about.validators and _is_sendable(method, args, kwargs):
+        written = identity_of_call(method.__name__, defaults, passed)
+    return Key(name, digest(written), digest(meant))
+
+
+def _is_sendable(method: Method, args: Any, kwargs: Any) -> bool:
+    return result_or(b"", lambda: encode_valid_call(method, args, kwargs, is_sender=False)) != b""

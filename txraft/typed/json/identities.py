@@ -25,9 +25,6 @@ from txraft.util.fields import fields_of, is_model
 if TYPE_CHECKING:
     from txraft.typed.json.description import MethodInfo
 
-OPAQUE = b'{"record":[null]}'
-"""The identity of any object that is neither a known value nor a record with fields. It tells nothing about it."""
-
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
 _EMPTY = (list, dict, set, frozenset, tuple, bytes, bytearray, str, int, float)
