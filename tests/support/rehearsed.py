@@ -53,8 +53,8 @@ class Bank(Machine):
         return self.balances[source]
 
     @command
-    def accounts(self) -> set[int]:
-        return {8 * number for number in range(len(self.balances))}
+    def accounts(self) -> tuple[set[str], dict[str, str]]:
+        return {*self.tiers}, {name: self.tiers[name] for name in self.tiers}
 
     @command
     def names(self) -> list[str]:

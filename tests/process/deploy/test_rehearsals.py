@@ -17,7 +17,7 @@ import types
 import psutil
 import pytest
 
-from tests.support.deployed import OLD, Load, deploy, stop
+from tests.support.deployed import OLD, Deployed, Load, deploy, stop
 from tests.support.processes import (
     DEADLINE_S,
     RAFTCTL,
@@ -30,6 +30,7 @@ from tests.support.processes import (
     wait_until,
 )
 from tests.support.rehearsed import LEASES, WALLET, command_for, edited, rehearse, release, report
+from tests.support.releases import check_out, server_command
 from tests.support.systems import needs_linux
 
 pytestmark = [pytest.mark.process, pytest.mark.full, needs_linux("Landlock")]
@@ -120,8 +121,8 @@ def test_the_unchanged_release_passes_and_is_named_as_the_active_code(wallet):
     assert "is the active code" in rehearse(wallet, WALLET, "--same", status=0)
 
 
-def test_a_refactoring_that_moves_lines_and_builds_a_set_backwards_passes(wallet):
-    source = edited("\n\n" + WALLET, "fee = 1", 'fee = FEES["basic"]', "range(len(self.balances))}", "[2, 1, 0]}")
+def test_a_refactoring_that_moves_lines_and_builds_a_dict_backwards_passes(wallet):
+    source = edited("\n\n" + WALLET, "fee = 1", 'fee = FEES["basic"]', "in self.tiers}", "in reversed(self.tiers)}")
     said = rehearse(wallet, source, "--same", status=0)
     assert "No difference" in said and "active code" not in said
 
@@ -186,6 +187,21 @@ def test_since_limits_the_commands_and_none_is_no_success(wallet):
     assert report(wallet, FEE_BUG, "--since", str(index_of(wallet, "accounts")), status=0)["commands"] == 4
     assert "no command to replay" in rehearse(wallet, WALLET, "--since", "now", status=1)
     assert "'1hr30' is neither" in rehearse(wallet, WALLET, "--since", "1hr30", status=2)
+
+
+def test_a_higher_version_in_a_cluster_of_0_15_rolls_failed_commands_back(tmp_path, stack):
+    server = Deployed(tmp_path / "n1", stack, *free_ports(3))
+    server.directory.mkdir()
+    ports = f"rpc_port={server.rpc_port}\nclient_port={server.client_port}\nhttp_server_port={server.http_port}"
+    (server.directory / "raft.conf").write_text(f"servers=127.0.0.1\n{ports}\n{BANK}\n")
+    source = edited(WALLET, "Entry(source, amount))", "Entry(source, amount))  # keeps changes")
+    (server.directory / "bank.py").write_text(source)
+    stack.enter_context(started(server_command(check_out("0.15", tmp_path)), server.directory))
+    server.wait_until_ready()
+    call(server, "open", "ann", "gold")
+    call(server, "transfer", "ann", "ann", "999", status=1)
+    rehearse(server, source, "--same", status=0)
+    assert report(server, VERSION_2, status=0)["differing_parts"] == ["entries"]
 
 
 MIGRATING = edited(
@@ -311,7 +327,7 @@ def test_a_secret_argument_appears_in_no_result_or_exception(tmp_path, stack, fl
 
 def test_a_replay_that_misses_the_recorded_digest_is_not_trusted(tmp_path, stack, monkeypatch):
     monkeypatch.setenv("BONUS", "1")
-    source = "import os\n" + edited(OLD, "+ amount", '+ amount + int(os.environ["BONUS"])')
+    source = "import os\n" + edited(OLD, "+ amount", '+ amount + int(os.environ["BONUS"])  # deterministic')
     [server] = deploy(tmp_path, stack, 1, source, [BANK])
     call(server, "deposit", "ann", "1")
     wait_for_digest(server)
@@ -433,6 +449,7 @@ def test_a_plugin_without_digests_is_compared_by_its_snapshots(tmp_path, stack):
         "    name, d",
         "    protected = True\n    name, d",
     )
+    plain = edited(plain, "def digest", "def unused", "digest_method", "unused_method")
     server = lease_server(tmp_path, stack, plain)
     rehearse(server, edited(plain, "dumps(self.leases)", "dumps(self.leases, indent=1)"), "--same", status=0)
     source = edited(plain, "{host: address}", "{host.upper(): address}")
@@ -462,6 +479,33 @@ def test_a_plugins_sqlite_file_stays_unchanged(tmp_path, stack):
     assert (path.read_bytes(), path.stat().st_mtime_ns) == before
 
 
+def test_a_rolling_deployment_in_the_window_and_a_killed_server_raise_no_alarm(tmp_path, stack):
+    ports = dict(zip(("n1", "n2", "n3"), free_ports(3), strict=True))
+
+    def add_port(server):
+        with open(server.directory / "raft.conf", "a") as file:
+            print(f"lease_port={ports[server.directory.name]}", file=file)
+
+    servers = deploy(tmp_path, stack, 3, OTHER_ADDRESSES, ["state_machine=bank:plugin"], add_port)
+    for number, server in enumerate(servers):
+        for host in "ab":
+            assert ask(ports[server.directory.name], f"{host}{number} hunter2").startswith("10.")
+        redeploy(server, LEASES)
+    assert ask(ports["n3"], "last hunter2").strip() == "10.0.0.7"
+    wait_for_digest(servers[0])
+    servers[0].kill()
+    for server in servers[::2]:
+        found = report(server, LEASES, "--same", status=0)
+        assert found["commands"] == 1 and found["verified_index"]
+
+
+@pytest.mark.cold
+def test_a_system_that_cannot_confine_the_code_is_refused(leases, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import platform\nplatform.machine = lambda: 'riscv64'\n")
+    done = run(command_for(leases), release(leases, LEASES), str(tmp_path))
+    assert done.returncode == 1 and re.search("can't run here: .* Landlock", done.stderr), done.stderr
+
+
 def test_too_little_memory_is_a_refusal_and_no_verdict(leases):
     source = edited(LEASES, "        return address", "        return bytearray(1 << 46)")
     assert "can't run here: it needs more than half of the available memory" in rehearse(leases, source, status=1)
@@ -478,13 +522,15 @@ def test_root_runs_both_codes_as_the_owner_of_the_data(stack):
     for path in (server.directory, *server.directory.rglob("*")):
         os.chown(path, 54321, 54322)
 
-    def rehearse_as(user):
+    def rehearse_as(user, mode=0o755):
         env, directory = environment() | {"OWNER": "54321"}, release(server, source)
+        directory.chmod(mode)
         return subprocess.run(
             command_for(server), cwd=directory, env=env, user=user, capture_output=True, text=True, check=False
         )
 
     assert "No difference" in (done := rehearse_as(0)).stdout, done.stderr
+    assert "can't read" in rehearse_as(0, 0o700).stderr
     for path in (server.directory, *server.directory.rglob("*")):
         path.chmod(0o755)
     assert "belongs to user 54321" in rehearse_as(54323).stderr
