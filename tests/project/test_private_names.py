@@ -100,7 +100,7 @@ that a result may have or not.
 
 OWN = {
     *("_about_servers", "_carry_out", "_ends_idle_workers", "_for_goodbye", "_jobs", "_locks", "_loop", "_main_loop"),
-    *("_events", "_position", "_raise_counters", "_send", "_turns", "_wait"),
+    *("_events", "_last", "_position", "_raise_counters", "_send", "_turns", "_wait"),
 }
 """Names of txraft that a module uses without importing the module that defines them."""
 
