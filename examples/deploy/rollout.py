@@ -25,7 +25,7 @@ POLL_S = 2
 NEEDS_THE_SWITCH = "code_differs"
 """The problem code of a standby that votes, but isn't ready until the last server with the old code has stopped."""
 HAS_BUG = "standby_bug"
-"""A problem code: a standby has raised an exception that the active code didn't."""
+"""A problem code: a standby has raised an exception that the active code didn't. It votes, but isn't ready."""
 NEEDS_THE_LEADER = "link_down"
 """A problem code: two followers with a broken link between them are ready, but couldn't elect a leader on their own."""
 CAME_BACK_EMPTY = "recently_replaced"
@@ -68,13 +68,14 @@ def stop_after_replacement(health: Any) -> None:
             )
 
 
-def stop_at_bug(name: str, health: Any) -> None:
-    """Exit if the code of this pod, which has the newest template, has failed on standby."""
+def bug_in(name: str, health: Any) -> str:
+    """Return the message that this pod's code has failed on standby, or "" if it hasn't."""
     has_failed = any(each.get("code_failed") and pod_of(each["server_id"]) == name for each in health["servers"])
     for problem in health["verdict"]["problems"]:
         is_bug = problem["code"] == HAS_BUG or (problem["code"] == NEEDS_THE_SWITCH and has_failed)
         if is_bug and name in map(pod_of, problem["server_ids"]):
-            sys.exit(f"Stopped: {problem['sentence']}\nApply the old file or a fixed one, and run this again.")
+            return str(problem["sentence"])
+    return ""
 
 
 def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
@@ -89,7 +90,7 @@ def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
     is_ready = any(each["type"] == "Ready" and each["status"] == "True" for each in pod["status"].get("conditions", ()))
     for problem in verdict["problems"]:
         about = [*map(pod_of, problem["server_ids"])]
-        if problem["code"] == NEEDS_THE_SWITCH:
+        if problem["code"] in (NEEDS_THE_SWITCH, HAS_BUG):
             is_ready |= name in about
         elif problem["is_out"] or problem["code"] == NEEDS_THE_LEADER:
             yield from ((each, problem["sentence"]) for each in about)
@@ -105,7 +106,7 @@ def look(stateful_set: Any) -> tuple[str, dict[str, str]]:
         return "", {NAME: "Kubernetes has yet to see the change"}
     listed = json.loads(output("get", "pods", "-l", f"app={NAME}", "-o", "json"))["items"]
     pods = {each["metadata"]["name"]: each for each in listed}
-    old, learners, troubles, warnings = [], set(), {}, {}
+    old, learners, bugs, troubles, warnings = [], set(), {}, {}, {}
     for number in reversed(range(stateful_set["spec"]["replicas"])):
         pod = pods.get(name := f"{NAME}-{number}")
         if pod is None or "deletionTimestamp" in pod["metadata"]:
@@ -121,15 +122,17 @@ def look(stateful_set: Any) -> tuple[str, dict[str, str]]:
             troubles[name] = why_silent(asked)
             continue
         stop_after_replacement(health)
-        if name not in old:
-            stop_at_bug(name, health)
+        bugs[name] = bug_in(name, health)
+        if bugs[name] and name not in old:
+            sys.exit(f"Stopped: {bugs[name]}\nApply the old file or a fixed one, and run this again.")
         troubles.update(troubles_in(name, pod, health))
         if health["verdict"]["state"] != "healthy":
             warnings[name] = health["verdict"]["summary"]
     if not old:
         return "", {**troubles, **warnings}
     # Replace a pod that is already out of service first, so that you can roll back an image that doesn't start.
-    chosen = min(old, key=lambda name: (name not in troubles, name not in learners))
+    # Pods with a bug come next, because their code would become active if the last good pod stopped.
+    chosen = min(old, key=lambda name: (name not in troubles, not bugs.get(name), name not in learners))
     return chosen, {name: why for name, why in troubles.items() if name != chosen}
 
 

@@ -85,6 +85,13 @@ def rollout(old, new):
     return world
 
 
+def restart(world, name, code):
+    """Like `World.deploy`, for a server that may not become ready."""
+    world.stop(name)
+    world.start(name, code)
+    world.wait(lambda: world.node(name).rollout.can_take_over)
+
+
 def sell(world, *amounts):
     """Make these sales, numbered from 1 on, in one entry. Then give the standby time to ask about them."""
     calls = [encode_call(SELL, (number, amount), {}) for number, amount in enumerate(amounts, 1)]
@@ -111,7 +118,7 @@ def test_a_new_bug_degrades_the_verdict_and_changes_the_advice(till):
     )
     assert f"Till.sell raised KeyError at {new.__name__}.py:16" in found.summary and "987654" not in found.summary
     assert "Finish the deployment" not in "".join(each.sentence for each in world.reasons("s1").values())
-    assert world.is_ready("s1")
+    assert not world.is_ready("s1") and world.node("s1").rollout.can_take_over
 
 
 BUGS = {
@@ -182,8 +189,7 @@ def test_a_bug_in_the_replay_at_the_start_is_found(till):
     world.stop("s1")
     sell(world, 9)
     world.start("s1", till(rule=FEE))
-    world.wait(lambda: world.is_ready("s1"))
-    assert bug(world)
+    world.wait(lambda: bug(world))
 
 
 def test_an_entry_from_before_the_active_codes_deployment_does_not_count(till):
@@ -240,7 +246,7 @@ def test_the_reason_survives_a_snapshot_and_a_restart_but_not_other_code(till):
     sentence, index = bug(world), world.node("s1").raft.applied_index
     world.node("s1").deployments.ask_for_snapshot(index)
     world.wait(lambda: world.node("s1")._state.origin >= index)
-    world.deploy("s1", new)
+    restart(world, "s1", new)
     assert bug(world) == sentence != ""
     for code in (till(rule="amount += 1"), old):
         world.deploy("s1", code)
@@ -250,8 +256,9 @@ def test_the_reason_survives_a_snapshot_and_a_restart_but_not_other_code(till):
 def test_the_rollout_can_continue_and_the_switch_ends_the_reason(till):
     world = rollout(till(), new := till(rule=FEE))
     sell(world, 9)
-    world.deploy("s2", new)
-    assert bug(world)
+    restart(world, "s2", new)
+    sell(world, 9)
+    assert bug(world) and bug(world, "s2") and verdict(world, "s3").state == "degraded"
     world.deploy("s3", new)
     world.wait(lambda: world.all_serve(new))
     assert not bug(world)

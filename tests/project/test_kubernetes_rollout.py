@@ -122,11 +122,13 @@ def test_the_rollout_passes_standbys_that_are_not_ready_before_the_switch(pods):
 def test_a_bug_on_the_standbys_stops_the_rollout_but_not_the_rollback(pods, code):
     def fail_both(_):
         for name in ALL[:2] if len(pods.deleted) == 2 else ():
-            pods.report(name, code, is_out=code == reason_codes.CODE_DIFFERS)
+            pods.report(name, code)
+            pods.unready.add(name)
             pods.failed |= {name} if code == reason_codes.CODE_DIFFERS else set()
 
     def repair(name):
         pods.failed.discard(name)
+        pods.unready.discard(name)
         pods.problems = [each for each in pods.problems if not each.server_ids[0].startswith(name)]
 
     pods.replace = fail_both
@@ -136,6 +138,14 @@ def test_a_bug_on_the_standbys_stops_the_rollout_but_not_the_rollback(pods, code
     pods.replace, pods.stateful_set["status"]["updateRevision"] = repair, "old"
     pods.roll_out()
     assert pods.deleted == ALL[:2] * 2
+
+
+def test_a_fix_replaces_the_pods_with_a_bug_before_the_last_good_pod(pods):
+    for name in ALL[1:]:
+        pods.report(name, reason_codes.STANDBY_BUG)
+    pods.replace = lambda name: pods.problems and pods.problems.pop(0)
+    pods.roll_out()
+    assert pods.deleted == [*ALL[1:], ALL[0]]
 
 
 @pytest.mark.parametrize("count", [1, 3])

@@ -30,6 +30,7 @@ def test_a_rollout_stops_at_a_bug_also_when_it_is_retried_and_can_continue_anywa
     for done in (second.raftctl("health", "--wait", "10m"), restart(first, WITH_FEES, first)):
         assert done.returncode == 1
         assert f"Bank.deposit raised KeyError at bank.py:{line}" in done.stdout and "load1" not in done.stdout
+    assert first.get("/readyz")[0] == 503
     why = first.raftctl("why").stdout
     assert "Roll this server back" in why and "Finish the deployment" not in why
     assert 'txraft_problem{code="standby_bug"' in third.get("/metrics")[1]
@@ -39,12 +40,9 @@ def test_a_rollout_stops_at_a_bug_also_when_it_is_retried_and_can_continue_anywa
 
     # The load has ended, so no further command raises the exception.
     for server in (first, second):
-        stop(server)
-        server.start(WITH_FEES)
-        server.wait_until_ready()
+        restart(server, WITH_FEES, third)
     first.kill()
     first.start()
-    first.wait_until_ready()
     problems = json.loads(third.raftctl("health", "--wait", "10m", "--json").stdout)["verdict"]["problems"]
     assert {each["code"] for each in problems} == {"standby_bug"}
     assert restart(third, WITH_FEES, first).returncode == 0
