@@ -77,6 +77,15 @@ def test_a_new_cluster_has_the_rule_of_its_level(level):
     assert rule_of(Log.of_level(level, Wallet), Wallet) is (level == CURRENT)
 
 
+@pytest.mark.parametrize(("level", "suspects"), [(Level.V0_15, 1), (CURRENT, 2)])
+def test_a_standby_suspects_no_bug_after_a_failed_call_that_its_version_would_have_undone(level, suspects):
+    log = Log.of_level(level, Second, first=Wallet)
+    log.replica.txraft_failures.standby_since = lambda: 1
+    fail(log, "ann")
+    fail(log, "bo")
+    assert len(log.replica.txraft_failures.suspects) == suspects
+
+
 def test_an_upgrade_of_txraft_keeps_the_old_rule():
     log = Log.of_level(Level.V0_15, Wallet)
     upgrade(log, CURRENT, False)
