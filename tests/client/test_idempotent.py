@@ -430,7 +430,7 @@ def test_a_keyed_request_cant_carry_an_operators_entry_or_a_malformed_hash(key):
 def test_a_server_of_the_previous_release_gets_no_keyed_call(monkeypatch):
     def welcome(connection, *args, original=port.ClientConnection._welcome):
         message = original(connection, *args)
-        message.takes_keys = False
+        message.key_age_ms = 0
         return message
 
     monkeypatch.setattr(port.ClientConnection, "_welcome", welcome)

@@ -82,6 +82,7 @@ class Node:
             max_command_bytes=1000,
             max_append_bytes=9000,
             max_session_answers=50,
+            idempotency_age=86_400_000,
             max_clients=1000,
             server_id="10.0.0.2:29922",
         )
@@ -165,7 +166,7 @@ class Client:
 
 def test_hello_tells_where_the_servers_and_the_leader_are() -> None:
     welcome = Welcome(VERSION, ("s1:1", "s2:1"), "s1:1", 1000, joins=True, cluster_id="c.0.1", answers_stale=True)
-    welcome.term, welcome.address, welcome.takes_keys = 7, "s2:1", True
+    welcome.term, welcome.address, welcome.key_age_ms = 7, "s2:1", 86_400_000
     assert Client().send(Hello(VERSION)) == [welcome]
 
 

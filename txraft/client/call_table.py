@@ -185,6 +185,11 @@ def _should_split(pack: PendingCall, refused: Refused) -> bool:
     return refused.reason is Reason.REFUSED
 
 
+def _not_readable(refusal: bytes) -> AnswerNotKept:
+    # `UpgradePending` would suggest that the command can be sent again with a new key.
+    return AnswerNotKept(f"a command with this key was executed, but this time {refusal[1:].decode()}")
+
+
 class CallTable:
     """
     A client's unfinished calls, and their session. `ClientProtocol` explains the arguments.
@@ -435,7 +440,7 @@ class CallTable:
         if self._session is None:
             return False
         if call.key is not None:
-            if not welcome.takes_keys:
+            if not welcome.key_age_ms:
                 self._fail(call, UpgradePending(NO_KEYS.format(welcome.address)))
             return True
         if call.session is not self._session and call.may_have_run:
@@ -462,7 +467,7 @@ class CallTable:
                 return
             in_flight.remove(call)
             if not (reply.methods and (self._send_narrowed(call, reply, now) or self._await_switch(call, reply, now))):
-                self._end(call, reply.outcome)
+                self._end(call, _not_readable(reply.outcome) if reply.has_run else reply.outcome)
         elif isinstance(reply, Refused):
             in_flight.remove(call)
             self._unconfirm(call, now)

@@ -30,7 +30,8 @@ def idempotent(command: F, key: str | bytes | None) -> F:
 
     - `KeyReused`: the key was used for a different command or different arguments. Nothing was done.
     - `TooManyKeys`: the user has reached `max_idempotency_keys` or `max_idempotency_bytes`. Nothing was done.
-    - `AnswerNotKept`: the command was executed earlier, but its result wasn't stored, as with more than 64 KiB.
+    - `AnswerNotKept`: the command was executed earlier, but its result exceeded 64 KiB, or a migration has changed
+      its type.
     - `UpgradePending`: a server still runs release 0.15. Nothing was done.
 
     :param command: what you would call without this function, or pass to `call`. It may be a result of `within`.

@@ -35,6 +35,8 @@ always uses its key. Its answer is stored as the bytes that `PluginResults` make
     "j"  a key of such an entry: as "i", with 16 bytes hash of the values before the answer
     "K"  instead of "I" or "J": the cluster has had an entry "k"
     "L"  instead of any of those: the cluster has had an entry "l"
+
+After a typed class's migration at `Level.V0_16`, each new answer begins with "v", its stamp in digits, and a space.
 """
 
 from __future__ import annotations
@@ -84,6 +86,7 @@ _SHORT_HEAD_BYTES = _HEAD.size - len(_NO_HASH)
 _ACCOUNT = struct.Struct(">cIB")
 _RECORD = struct.Struct(">c16sI")
 _TIME = struct.Struct(">Q")
+_STAMPED = b"v"
 
 
 class PluginResults(Protocol):
@@ -94,6 +97,15 @@ class PluginResults(Protocol):
 
     def unpack_result(self, answer: object) -> object:
         """:raises NotKeepable: the result can't be rebuilt, for example because its class is gone."""
+
+
+class Stamps(Protocol):
+    """Tells a typed class's answers from before and after a migration apart. See `txraft.machine_extras.Switching`."""
+
+    @property
+    def stamp(self) -> int: ...
+
+    def repeated(self, command: bytes, stamp: int, outcome: bytes | None) -> bytes | None: ...
 
 
 def hash_of(data: bytes) -> bytes:
@@ -219,7 +231,12 @@ class KeyTable:
     # -- log entries
 
     def apply(
-        self, entry: KeyedCommand, elapsed_ms: int, execute: Callable[[bytes], object], results: PluginResults
+        self,
+        entry: KeyedCommand,
+        elapsed_ms: int,
+        execute: Callable[[bytes], object],
+        results: PluginResults,
+        stamps: Stamps | None = None,
     ) -> object:
         """
         Apply an entry. Return what the client gets: a result, or a `Failure`.
@@ -235,13 +252,15 @@ class KeyTable:
         account = self._use(entry.user or DEFAULT, elapsed_ms)
         record = account.records.get(entry.key_hash)
         if record is not None:
-            return _repeat(entry, record, account.generation, results)
+            return _repeat(entry, record, account.generation, results, None if is_plugin else stamps)
         if len(account.records) >= entry.max_keys:
             return Failure(TooManyKeys(account.wait_ms(elapsed_ms)))
         result = execute(entry.command)
         if is_plugin or not (isinstance(result, bytes) and result[:1] == b"?"):
             hashes = entry.arguments_hash, entry.values_hash or _NO_HASH
             head = _HEAD.pack(elapsed_ms + entry.age_ms, account.generation, *hashes)
+            if stamps is not None and not is_plugin and (stamp := stamps.stamp):
+                head += b"%s%d " % (_STAMPED, stamp)
             account.add(entry.key_hash, head + _kept(entry, result, results))
         return result
 
@@ -352,16 +371,25 @@ def _kept(entry: KeyedCommand, result: object, results: PluginResults) -> bytes:
         return encode_refusal(error)
 
 
-def _repeat(entry: KeyedCommand, record: bytes, present_generation: int, results: PluginResults) -> object:
+def _repeat(
+    entry: KeyedCommand, record: bytes, present_generation: int, results: PluginResults, stamps: Stamps | None
+) -> object:
     """Return the response to a command whose key is already stored: the stored answer, or a `Failure`."""
     _, generation, arguments_hash, values_hash = _HEAD.unpack_from(record)
-    if arguments_hash != entry.arguments_hash and values_hash != entry.values_hash:
-        return Failure(KeyReused())
-    if generation != present_generation:
-        return Failure(AnswerNotKept("the command was executed, but its user has been removed since"))
+    stamp, stored = b"0", record[_HEAD.size :]
+    if stored.startswith(_STAMPED):
+        stamp, _, stored = stored[len(_STAMPED) :].partition(b" ")
     try:
-        if isinstance(answer := decode_answer(record[_HEAD.size :]), NotKeepable):
+        if arguments_hash != entry.arguments_hash and values_hash != entry.values_hash:
+            if stamps is not None:
+                stamps.repeated(entry.command, int(stamp), None)
+            return Failure(KeyReused())
+        if generation != present_generation:
+            raise NotKeepable("its user has been removed since")
+        if isinstance(answer := decode_answer(stored), NotKeepable):
             raise answer
+        if stamps is not None and isinstance(answer, bytes):
+            return stamps.repeated(entry.command, int(stamp), answer)
         return results.unpack_result(answer) if entry.user == PLUGIN else answer
     except NotKeepable as why:
         return Failure(AnswerNotKept(f"the command was executed, but {why}"))

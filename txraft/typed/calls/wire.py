@@ -115,7 +115,7 @@ class Key(_Message):
 
 
 class Keyed(_Message, tag=9):
-    """A request to apply a command once for its key, outside the session. Send it only after `Welcome.takes_keys`."""
+    """A request to apply a command once for its key, outside the session. Send it only after `Welcome.key_age_ms`."""
 
     id: int
     body: bytes
@@ -199,7 +199,7 @@ class Welcome(_Message, tag=0):
     :ivar leader: the leader's address; empty if it is unknown, or if this server is the leader.
     :ivar max_command_bytes: longer commands and queries are refused.
     :ivar joins: the server understands `Requests`.
-    :ivar takes_keys: the server understands `Keyed`. False before release 0.16.
+    :ivar key_age_ms: the server's `idempotency_age`; 0 before release 0.16, which introduced `Keyed`.
     :ivar no_commands: why the client's user may not send commands, or empty. `no_queries` is the same for queries.
     :ivar cluster_id: empty if the server doesn't belong to a cluster yet; None before release 0.3.
     :ivar answers_stale: always true. Clients before release 0.15 read it.
@@ -239,7 +239,7 @@ class Welcome(_Message, tag=0):
     meanings: bytes = b""
     marks: dict[str, int] = {}
     is_provisional: bool = False
-    takes_keys: bool = False
+    key_age_ms: int = 0
 
 
 class Opened(_Message, tag=1):
@@ -261,7 +261,8 @@ class Result(_Message, tag=2, omit_defaults=True):
     If the active version doesn't have the call, `methods` describes the active methods; see
     `txraft.typed.calls.narrowing`. From release 0.5 on, the server then also sends the active `version` and its
     `marks`, and from release 0.14 on, its class's `meanings`; see `txraft.typed.model.numbering`. From release 0.15 on,
-    `parts` has each part's active version, by path.
+    `parts` has each part's active version, by path. `has_run` is true if a command was executed with the key of this
+    `Keyed`.
     """
 
     id: int
@@ -271,6 +272,7 @@ class Result(_Message, tag=2, omit_defaults=True):
     marks: dict[str, int] | None = None
     meanings: bytes = b""
     parts: dict[str, int] | None = None
+    has_run: bool = False
 
 
 class Reason(IntEnum):

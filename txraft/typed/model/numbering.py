@@ -84,6 +84,11 @@ def renumbered(old: Any, new: Any) -> list[str]:
     return [name for name in shared if name in moved or _differ(_enums_of(before[name]), _enums_of(after[name]))]
 
 
+def are_renumbered(old: list[type], new: list[type]) -> bool:
+    """Return whether an enum's value or a tuple's position differs between two versions of some classes."""
+    return any(moves(meanings_of(old), meanings_of(new))) or _differ(_enums_in(old), _enums_in(new))
+
+
 def with_renamed_results(old: Any, new: Any) -> list[str]:
     """Return the methods in whose results a record's field has a different name in the machine class `new`."""
     return [*_renames(old, encode_meanings(new))]
@@ -94,7 +99,11 @@ def _classes_of(method: Callable[..., Any]) -> list[type]:
 
 
 def _enums_of(method: Callable[..., Any]) -> dict[str, Any]:
-    return {kind.__qualname__: kind for kind in _classes_of(method) if issubclass(kind, enum.Enum)}
+    return _enums_in(_classes_of(method))
+
+
+def _enums_in(classes: list[type]) -> dict[str, Any]:
+    return {kind.__qualname__: kind for kind in classes if issubclass(kind, enum.Enum)}
 
 
 def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
