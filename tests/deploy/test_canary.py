@@ -248,7 +248,8 @@ def test_the_reason_survives_a_snapshot_and_a_restart_but_not_other_code(till):
     world.wait(lambda: world.node("s1")._state.origin >= index)
     restart(world, "s1", new)
     assert bug(world) == sentence != ""
-    for code in (till(rule="amount += 1"), old):
+    # The cause may have been the data, so the same release gets a new trial after a rollback.
+    for code in (till(rule="amount += 1"), old, new):
         world.deploy("s1", code)
         assert not bug(world)
 

@@ -69,9 +69,11 @@ class Canary:
         self._record = b""
 
     def start(self) -> None:
-        """Load the last bug. A snapshot may include its entry by now, so a replay wouldn't raise it again."""
+        """Load the last bug, since a snapshot may include its entry by now. A start with different code deletes it."""
         if (store := self._deployments.verifier.store) is not None:
             self._record = store.read(_SLOT)
+            if self._record and not self._record.startswith(_hash(self._state.code_id)):
+                store.write(_SLOT, b"")
 
     @property
     def bug(self) -> str:
@@ -82,7 +84,7 @@ class Canary:
 
     def _key(self) -> bytes:
         active = self._state.sessions.comparisons.code
-        return blake2b(msgpack.encode((self._state.code_id, active and active.fingerprint), order="sorted")).digest()
+        return _hash(self._state.code_id) + _hash(active and active.fingerprint)
 
     def _standby_since(self) -> int:
         if not self._state.has_inactive_code or (raft := self._server.raft) is None:
@@ -146,3 +148,7 @@ class Canary:
         self.log.suspects.clear()
         if (store := self._deployments.verifier.store) is not None:
             store.write(_SLOT, self._record)
+
+
+def _hash(value: object) -> bytes:
+    return blake2b(msgpack.encode(value, order="sorted"), digest_size=16).digest()
