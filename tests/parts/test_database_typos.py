@@ -20,7 +20,7 @@ CREATE TABLE tenants (id INTEGER PRIMARY KEY, name TEXT, unit_price INTEGER, lin
 CREATE VIEW cheap AS SELECT name FROM tenants WHERE unit_price < 5;
 """
 PROGRAM = """
-import contextlib, enum, sqlite3, time
+import contextlib, decimal, enum, sqlite3, textwrap, time
 from typing import ClassVar
 from txraft import Machine, command, errors, migration, query
 from txraft.parts import ConstraintError, Database, DatabaseError
@@ -60,6 +60,7 @@ def load(project):
 
 
 ONE = "def _one(self, sql, *values):\n    return self.db.execute(sql, values)[0]"
+QUIET = "@contextlib.contextmanager\ndef quiet():\n  try: yield\n  {}: pass"
 FOUND = {
     "plain": shop(f"self.db.execute({TYPO})  # here"),
     "keyword": shop(f"self.db.execute(sql={TYPO})  # here"),
@@ -67,6 +68,14 @@ FOUND = {
     "named": shop('self.db.execute("UPDATE tenants SET unit_prize = :price", {"price": 1})  # here'),
     "concatenated": shop('self.db.execute(\n"SELECT id "\n"FROM tenants t WHERE t.unit_prize > ?",  # here\n(1,))'),
     "triple quotes": shop('self.db.execute("""\nSELECT id,\nunit_prize -- # here\nFROM tenants""")'),
+    "dedented": shop(
+        'self.db.execute(textwrap.dedent("""\nSELECT id,\nunit_prize -- # here\nFROM tenants""").strip())'
+    ),
+    "sum": shop('self.db.execute(\nALL +\n" WHERE unit_prize")  # here', 'ALL = "SELECT id FROM tenants"'),
+    "f-string of constants": shop('self.db.execute(f"SELECT {A} FROM tenants")', 'A = "id, unit_prize"  # here'),
+    "library's context": shop(f"with decimal.localcontext():\n    self.db.execute({TYPO})  # here"),
+    "own context": shop(f"with quiet():\n    self.db.execute({TYPO})  # here", QUIET.format("finally")),
+    "flag that is on": shop(f"if ON:\n    self.db.execute({TYPO})  # here", "ON = True"),
     "cte": shop('self.db.execute("WITH a AS (SELECT unit_prize FROM tenants) SELECT * FROM a")  # here'),
     "variables": shop(f"db, sql = self.db, {TYPO}  # here\ndb.execute(sql)"),
     "module constant": shop("self.db.execute(SQL)", f"SQL = {TYPO}  # here"),
@@ -157,6 +166,15 @@ PASSING = {
     "expected by the caller": shop(f"try:\n    self._one({TYPO})\nexcept DatabaseError:\n    pass", members=ONE),
     "bare except": shop(f"try:\n    self.db.execute({TYPO})\nexcept:\n    pass"),
     "suppressed": shop(f"with contextlib.suppress(DatabaseError):\n    self.db.execute({TYPO})"),
+    "suppressed by a generator": shop(f"with quiet():\n    self.db.execute({TYPO})", QUIET.format("except")),
+    "suppressed by a class": shop(
+        f"with Quiet():\n    self.db.execute({TYPO})", "class Quiet:\n  def __exit__(self, *_): return True"
+    ),
+    "flag that is off": shop(f"if ON:\n    self.db.execute({TYPO})", "ON = False"),
+    "extended sum": shop('sql = "SELECT 1 " + "WHERE"\nif name:\n    sql += " 1"\nself.db.execute(sql)'),
+    "sum with a variable": shop('END = ""\nwhile name:\n    END += "1"\nself.db.execute("SELECT " + END)'),
+    "earlier versions": shop(f"if self.version in (1, 2):\n    self.db.execute({TYPO})", version=3),
+    "matched version": shop(f"match self.version:\n    case 1: self.db.execute({TYPO})", version=2),
     "earlier version": shop(f"if self.version < 2:\n    self.db.execute({TYPO})", version=2),
     "schema change": running("CREATE TEMP TABLE scratch (a)"),
 }

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import operator
 import re
+import textwrap
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,9 +15,11 @@ from txraft.source_check.frame import Effects
 from txraft.source_check.interpreter import Interpreter, Run
 from txraft.source_check.ledger import Ledger
 from txraft.source_check.source import Project, Site
-from txraft.source_check.values import NOTHING, UNKNOWN, Arguments, Callee, Value
+from txraft.source_check.values import NOTHING, UNKNOWN, Arguments, Callee, Value, Variable
 
 _ORDERINGS = {ast.Lt: operator.lt, ast.LtE: operator.le, ast.Gt: operator.gt, ast.GtE: operator.ge}
+_TEXTS = ast.Constant, ast.BinOp, ast.JoinedStr, ast.Call
+_TIDYING = {"textwrap.dedent": textwrap.dedent, "inspect.cleandoc": inspect.cleandoc}
 _IS_STATEMENT = re.compile(r"\s*(select|insert|update|delete|replace|with)\s", re.IGNORECASE).match
 
 
@@ -46,11 +50,14 @@ class SqlRun(Run):
 
     def site_of(self, sql: str, call: Site, name: str) -> Site:
         """Return the line on which a statement's literal has `name`, or else its first line, or else `call`."""
-        nodes = ((module, node) for module in self.project.modules() for node in ast.walk(module.tree))
-        # The value of a module's constant comes from the imported module, so it is only equal to its literal.
-        equal = [(module, node) for module, node in nodes if isinstance(node, ast.Constant) and node.value == sql]
-        for module, node in sorted(equal, key=lambda each: each[1].value is not sql):
-            has_name = re.compile(rf"(?<![\w:]){re.escape(name)}\b").search
+        has_name, whole, found = re.compile(rf"(?<![\w:]){re.escape(name)}\b").search, " ".join(sql.split()), []
+        for module in self.project.modules():
+            for node in ast.walk(module.tree):
+                if isinstance(node, ast.Constant) and type(text := node.value) is str:
+                    is_piece = name and has_name(text) and " " in text and " ".join(text.split()) in whole
+                    # The value of a module's constant comes from the imported module, so it only equals its literal.
+                    found += [((text is not sql, -len(text)), module, node)] if text == sql or is_piece else []
+        for _, module, node in sorted(found, key=operator.itemgetter(0)):
             lines = (at for at in range(node.lineno, (node.end_lineno or 0) + 1) if has_name(module.lines[at - 1]))
             return Site(module.file, next(lines, node.lineno), call.title)
         return call
@@ -62,11 +69,21 @@ class _SqlInterpreter(Interpreter):
     def block(self, body: Sequence[ast.stmt]) -> None:
         was_guarded, node = self.run.is_guarded, self.statement
         if body is getattr(node, "body", None):
-            # Any context manager may suppress an exception.
-            handlers = getattr(node, "handlers", ())
-            self.run.is_guarded |= isinstance(node, ast.With) or any(self._may_catch(it.type) for it in handlers)
+            self.run.is_guarded |= any(self._may_catch(it.type) for it in getattr(node, "handlers", ()))
+            self.run.is_guarded |= any(self._may_suppress(it.context_expr) for it in getattr(node, "items", ()))
+        if isinstance(node, ast.If | ast.Match):
+            test = node.test if isinstance(node, ast.If) else node.subject
+            self.run.is_guarded |= "self.version" in ast.unparse(test) and self.evaluate(test).truth is None
         super().block(body)
         self.run.is_guarded = was_guarded
+
+    def _may_suppress(self, node: ast.expr) -> bool:
+        """Return whether a context manager may suppress an exception. Among libraries, only `contextlib` counts."""
+        maker = self.evaluate(getattr(node, "func", node))
+        if callees := self.attribute(self.evaluate(node), "__exit__").callees or maker.callees:
+            nodes = (each for callee in callees for each in ast.walk(callee.function.node))
+            return any(isinstance(each, ast.ExceptHandler | ast.With | ast.Return) for each in nodes)
+        return not maker.name or maker.name.startswith("contextlib.")
 
     def _may_catch(self, node: ast.expr | None) -> bool:
         if isinstance(node, ast.Tuple):
@@ -77,9 +94,12 @@ class _SqlInterpreter(Interpreter):
 
     def evaluate(self, node: Any) -> Value:
         value = super().evaluate(node)
-        if isinstance(node, ast.Constant) and type(node.value) is str and _IS_STATEMENT(node.value):
+        if isinstance(node, _TEXTS) and (text := self._constant_text(node)) and _IS_STATEMENT(text):
             # Merging alternatives loses `live`, but keeps the fields of all. See `_choices_in`.
-            return value._replace(fields={(node.value,): NOTHING})
+            return value._replace(kind=str, live=text, fields={(text,): NOTHING})
+        if type(value.live) is bool and type(value.place) is Variable:
+            # The code behind a flag that is off may need a table that doesn't exist yet.
+            return value._replace(truth=value.live)
         if isinstance(node, ast.Attribute | ast.Subscript) and type(value.live) is str and value.place is None:
             # A builder may have extended the text in a call whose result the interpreter has reused.
             return value._replace(live=UNKNOWN, fields=None)
@@ -88,6 +108,28 @@ class _SqlInterpreter(Interpreter):
             if type(left) is type(right) is int and (compare := _ORDERINGS.get(type(node.ops[0]))):
                 return value._replace(truth=compare(left, right))
         return value
+
+    def _constant_text(self, node: ast.expr) -> str | None:
+        """Return the text of an expression that has only literals and constants, as in `dedent(ALL + "...")`."""
+        match node:
+            case ast.Constant(str(text)):
+                return text
+            case ast.Name(name) | ast.Attribute(_, name) if name.isupper():
+                value = self.evaluate(node)
+                return value.live if type(value.live) is str and type(value.place) is Variable else None
+            case ast.FormattedValue(inner, -1, None):
+                return self._constant_text(inner)
+            case ast.BinOp(left, ast.Add(), right):
+                return self._constant_text(ast.JoinedStr([left, right]))
+            case ast.JoinedStr(pieces):
+                texts: list[Any] = [*map(self._constant_text, pieces)]
+                return None if None in texts else "".join(texts)
+            case ast.Call(ast.Attribute(inner, "strip" | "lstrip" | "rstrip" as method), [], []):
+                return (whole := self._constant_text(inner)) and getattr(whole, method)()
+            case ast.Call(ast.Name() | ast.Attribute(ast.Name()) as function, [inner], []):
+                tidy: Any = _TIDYING.get(super().evaluate(function).name)
+                return tidy(whole) if tidy and (whole := self._constant_text(inner)) else None
+        return None
 
     def _assign(self, target: ast.expr, value: Value, source: Any = None) -> None:
         if isinstance(target, ast.Name | ast.Subscript) and not _choices_in(value):
