@@ -379,7 +379,7 @@ def test_a_renamed_field_is_checked_at_a_server_that_may_not_be_the_one_to_answe
     calls.compare_types(welcome := Welcome(1, (), "", 1000, meanings=encode_meanings(old), is_provisional=True))
     assert calls.in_flight.marks == {"receipt": SUSPECT}
     call_id = calls.begin(QUERY, encode_call(old.receipt, (), {}), 0, None)
-    calls.requests(welcome, False)
+    calls.requests(welcome, False, 0)
     calls.take(Result(call_id, b"?", b"methods", 1, None, encode_meanings(new)), 0)
     with pytest.raises(
         UpgradePending, match=r"servers return `Line\.amount`, but this client's class has `Line\.total`"
@@ -577,10 +577,10 @@ def test_a_standby_with_other_types_may_take_over_at_any_time_so_each_attempt_is
     welcome = Welcome(1, (), "", 1000, meanings=encode_meanings(new.Till), is_provisional=True)
     calls.compare_types(welcome)
     first = calls.by_id[calls.begin(QUERY, plain, 0, None)]
-    calls.requests(welcome, False)
+    calls.requests(welcome, False, 0)
     calls.take(Result(first.id, b"?", b"methods", 1, None, encode_meanings(old.Till)), 0)
     assert first.body == plain
-    calls.requests(welcome, False)
+    calls.requests(welcome, False, 0)
     calls.take(Refused(first.id, Reason.OUTCOME_UNKNOWN, "the standby has lost its link"), 0)
     calls.retry()
     assert first.body == calls.by_id[calls.begin(QUERY, plain, 0, None)].body == marked(plain, SUSPECT)

@@ -400,6 +400,22 @@ def test_a_call_may_be_repeated_after_an_unknown_outcome():
     assert site.call(Wallet.count) == site.call(pay, 1).number == site.call(Wallet.count) == 1
 
 
+@pytest.mark.parametrize(("age_ms", "is_resent"), [(2000, False), (20_000, True)])
+def test_a_client_doesnt_resend_a_call_whose_key_may_have_expired(age_ms, is_resent):
+    site = Site(idempotency_age=age_ms)
+    client = site.network.client(30, Wallet, servers="s1:1")
+    site.call(Wallet.add_up, [], client=client)
+    site.network.delay_s = 0.2
+    outcomes = site.begin(idempotent(Wallet.pay, "k"), 1, client=client)
+    assert site.cluster.run_until(lambda: site.cluster.servers["s1"].machine.machine.runs == 1, 5)
+    site.network.reset(lambda wire: True)
+    site.network.delay_s = 20
+    site.cluster.run(3)
+    site.network.delay_s = 0.001
+    assert site.cluster.run_until(lambda: bool(outcomes), 30)
+    assert (type(outcomes[0]), site.call(Wallet.count)) == (bytes if is_resent else OutcomeUnknown, 1)
+
+
 @pytest.mark.full
 def test_a_busy_server_queues_keyed_calls_among_packs_and_drops_those_that_time_out():
     site = BusySite()

@@ -93,6 +93,8 @@ _NOT_AGAIN = (
     "slow query would block each server in turn"
 )
 
+_KEY_TOO_OLD = "the call isn't retried, because its key may expire first; raise the servers' idempotency_age"
+
 _log = logging.getLogger("txraft.client")
 
 
@@ -262,7 +264,7 @@ class CallTable:
             self._plan_at = deadline - MAX_MARGIN_S
         call = self.by_id[call_id] = PendingCall(call_id, kind, body, deadline, seen, narrow, max_age_ms, timeout_s)
         if key is not None:
-            call.key, call.is_alone = key, True
+            call.key, call.began, call.is_alone = key, now, True
         if (marks := self.in_flight.marks) and (mark := marks.get(name or name_of_call(body))):
             call.body, call.mark = marked(body, mark), mark
         if not max_age_ms:
@@ -339,7 +341,7 @@ class CallTable:
 
     # -- sending
 
-    def requests(self, welcome: Welcome, is_leaving: bool) -> list[bytes]:
+    def requests(self, welcome: Welcome, is_leaving: bool, now: float) -> list[bytes]:
         """
         Dequeue as many calls as may be in flight, and return their frames. Call this only if a queue isn't empty.
 
@@ -350,14 +352,14 @@ class CallTable:
             self.queries.append(PendingCall(next(self._ids), OPEN, b"", inf))
         queue = self.commands or self.queries
         if len(self.commands) + len(self.queries) > 1 or self.in_flight.pending or queue[0].members:
-            return [] if is_leaving else self._many_requests(welcome)
+            return [] if is_leaving else self._many_requests(welcome, now)
         # The fast path of `_many_requests`, for a client that makes one call at a time.
-        if not self._prepare(queue[0], welcome) or (call := queue.popleft()).is_over:
+        if not self._prepare(queue[0], welcome, now) or (call := queue.popleft()).is_over:
             return []
         self.in_flight.add(call)
         return [encode(request_of(call, call.session.lowest if call.session else 0, welcome))]
 
-    def _many_requests(self, welcome: Welcome) -> list[bytes]:
+    def _many_requests(self, welcome: Welcome, now: float) -> list[bytes]:
         """
         The general case of `requests`, for any number of queued calls.
 
@@ -378,7 +380,7 @@ class CallTable:
                     continue
                 if len(queue) > 1 and in_flight.costs is not None and queue is self.commands:
                     call = self._pack_first(in_flight.costs, welcome)
-                if not self._prepare(call, welcome):
+                if not self._prepare(call, welcome, now):
                     break
                 queue.popleft()
                 if call.is_over:
@@ -416,7 +418,7 @@ class CallTable:
         queue.appendleft(pack)
         return pack
 
-    def _prepare(self, call: PendingCall, welcome: Welcome) -> bool:
+    def _prepare(self, call: PendingCall, welcome: Welcome, now: float) -> bool:
         """
         Prepare a call for sending, and assign a command its sequence number. Return False if the call must wait.
 
@@ -442,6 +444,9 @@ class CallTable:
         if call.key is not None:
             if not welcome.key_age_ms:
                 self._fail(call, UpgradePending(NO_KEYS.format(welcome.address)))
+            elif call.may_have_run and now - call.began > welcome.key_age_ms / 1000 / 2:
+                # The other half is a margin for the time until the retry is applied.
+                self._end(call, OutcomeUnknown(0, _KEY_TOO_OLD))
             return True
         if call.session is not self._session and call.may_have_run:
             self._fail(call, SessionExpired(call.session.id if call.session else ""))

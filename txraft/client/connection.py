@@ -146,7 +146,7 @@ class ServerConnection:
         if now >= self._patience.until:
             self._patience.reset()
         if self.welcome is not None and (calls.commands or calls.queries):
-            frames = calls.requests(self.welcome, self.leave_at < inf)
+            frames = calls.requests(self.welcome, self.leave_at < inf, now)
             if frames:
                 self.sent_at = now
                 if now + self.check_s < self.hello_at < inf:

@@ -5,14 +5,16 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
+from twisted.internet.defer import gatherResults
 
 import txraft
 from tests.support.client_bank import Bank
 from tests.support.processes import DEADLINE_S, free_ports, wait_until
 from tests.support.releases import check_out, post_with_key, reply_to
 from tests.support.rollouts import KEPT, Release, Shop, UpgradingCluster, shop
-from txraft.client import AsyncClient, Remote, connect, idempotent, within
+from txraft.client import AsyncClient, DeferredClient, Remote, connect, idempotent, within
 from txraft.errors import KeyReused, UpgradePending
+from txraft.server.embedded.embedding import LoopReactor, RaftService
 from txraft.typed.calls.keys import key_for
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.wire import Keyed, Reason
@@ -40,6 +42,29 @@ def test_asyncio_programs_and_their_threads_share_a_key(tmp_path):
             with pytest.raises(KeyReused):
                 await client.call(within(deposit, 60), "ann", 6)
             assert await server.call(Bank.balance, "ann") == 5
+
+    asyncio.run(main())
+
+
+def test_twisted_programs_share_a_key(tmp_path):
+    serving, address, _ = serve(tmp_path)
+    deposit = idempotent(Bank.deposit, "k")
+
+    async def main():
+        reactor = LoopReactor(loop := asyncio.get_running_loop())
+        service, client = RaftService(Bank, reactor=reactor, **serving.keywords), DeferredClient(reactor, Bank, address)
+        service.startService()
+        try:
+            calls = [each.call(deposit, "ann", 5) for each in (service, client) * 3]
+            assert await gatherResults(calls).asFuture(loop) == [5] * 6
+            for each in service, client:
+                with pytest.raises(KeyReused):
+                    await each.call(deposit, "ann", 6).asFuture(loop)
+            assert await client.call(Bank.balance, "ann").asFuture(loop) == 5
+        finally:
+            client.close()
+            await service.stopService().asFuture(loop)
+            await reactor.close()
 
     asyncio.run(main())
 
