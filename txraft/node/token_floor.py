@@ -45,7 +45,7 @@ class TokenFloor:
         identity = self._server.identity
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
         is_alone = raft.membership.halves == ((raft.server_id,),)
-        if is_reborn and is_alone and self._machine.has_counters:
+        if is_reborn and is_alone and self._machine.floor_entry(identity.cluster_id) is not None:
             self._server.is_recovering = True
             raft.begin_recovery()
             self._server.hold_time(raft, self, True)
