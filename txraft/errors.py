@@ -382,16 +382,18 @@ class EventsLost(TxraftError):
 
     :ivar after: that number.
     :ivar reason: `"dropped"` (beyond `max_events`, or by a migration), `"restored"` (a restore or a recovery may have
-        lost later events), `"unknown"` (the feed hasn't reached the number), or `"unreadable"` (by the client's class).
+        lost later events), `"replaced"` (by a new cluster), `"unknown"` (the feed hasn't reached the number), or
+        `"unreadable"` (by the client's class).
     :ivar resume_after: the nearest number after which you can follow, if you accept the loss.
     """
 
     def __init__(
-        self, after: int, reason: Literal["dropped", "restored", "unknown", "unreadable"], resume_after: int
+        self, after: int, reason: Literal["dropped", "restored", "replaced", "unknown", "unreadable"], resume_after: int
     ) -> None:
         problem = {
             "dropped": f"the events after {after} are gone: the feed only has those after {resume_after}",
             "restored": f"the events after {after} may be gone, because the cluster was restored or recovered",
+            "replaced": f"the events after {after} are gone, because a new cluster has replaced the follower's",
             "unknown": f"the feed has no event {after}: its last number is {resume_after}",
             "unreadable": f"this client's class can't read event {resume_after} without loss",
         }[reason]

@@ -86,6 +86,15 @@ def test_an_event_does_not_change_with_the_state_that_it_referred_to() -> None:
     assert log.ask(Leases.changes.read, 0) == [(1, Change("1", []))]
 
 
+def test_changing_an_event_that_read_has_returned_does_not_change_the_feed() -> None:
+    for feed in feed_of(Change, Change("a")), feed_of(Any, ["a"]), Feed():
+        feed.last_number() or feed.append(Change("a"))
+        before = repr(feed.read(0))
+        [(_, event)] = feed.read(0)
+        getattr(event, "owners", event).append("ann")
+        assert repr(feed.read(0)) == before
+
+
 def test_a_feed_without_a_type_copies_its_events_too() -> None:
     feed, event = Feed(), ["a"]
     feed.append(event)
@@ -150,7 +159,7 @@ class Doubling:
 )
 def test_a_follower_gets_the_event_that_was_appended(event: object) -> None:
     kind = EventType(type(event))
-    assert [*map(kind.decode, feed_of(type(event), event)._txraft_page(0, kind.digest)[2])] == [event]
+    assert [*map(kind.decode, feed_of(type(event), event)._txraft_page(0, kind.digest).events)] == [event]
 
 
 def test_an_ordered_dict_keeps_its_own_order_and_not_that_of_its_history() -> None:
@@ -226,16 +235,16 @@ def test_the_error_says_why_the_events_are_missing_and_where_the_feed_continues(
 @pytest.mark.parametrize(("size", "count"), [(1, 1000), (10_000, 7), (1_000_000, 1)])
 def test_a_page_is_bounded_in_count_and_bytes_but_never_empty(size: int, count: int) -> None:
     feed = feed_of(str, *["x" * size] * (count + 1))
-    assert len(feed.read(0)) == len(feed._txraft_page(0, EventType(str).digest)[2]) == count
+    assert len(feed.read(0)) == len(feed._txraft_page(0, EventType(str).digest).events) == count
 
 
 def test_a_page_ends_before_an_event_that_the_follower_would_misread() -> None:
     older = EventType(make_dataclass("Change", [("name", str)]))
     feed = feed_of(Change, Change("a"), Change("b", ["ann"]), Change("c"))
-    pages = [feed._txraft_page(after, older.description)[2] for after in range(4)]
+    pages = [feed._txraft_page(after, older.description).events for after in range(4)]
     assert [page and len(page) for page in pages] == [1, None, 1, []]
-    assert feed._txraft_page(0, older.digest)[2] is None
-    assert feed_of(Literal["a", "b"], "b")._txraft_page(0, EventType(Literal["a"]).description)[2] is None
+    assert feed._txraft_page(0, older.digest).events is None
+    assert feed_of(Literal["a", "b"], "b")._txraft_page(0, EventType(Literal["a"]).description).events is None
 
 
 # -- restores and migrations

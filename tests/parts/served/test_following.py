@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Iterator
 from dataclasses import make_dataclass
 from itertools import islice
@@ -160,7 +161,34 @@ def test_followers_wait_for_the_version_that_adds_their_feed_or_converts_its_eve
 
 
 @pytest.mark.full
-def test_a_feed_that_returns_refuses_its_old_followers_and_serves_those_that_waited_for_it(own: Server) -> None:
+def test_a_follower_that_waited_for_its_feed_does_not_skip_what_was_dropped_since(own: Server) -> None:
+    own.start(Bare)
+    with connect(Leases, own.address) as leases:
+        follower = leases.changes.follow()
+        deploy(own, Leases)
+        leases.add(names=[*"abcdefg"])
+        with pytest.raises(EventsLost, match="only has those after 2"):
+            next(follower)
+
+
+@pytest.mark.full
+def test_a_follower_does_not_continue_in_a_new_cluster_that_has_reached_its_number(own: Server, tmp_path: Any) -> None:
+    own.start(Leases)
+    with connect(Leases, own.address) as leases:
+        leases.add(names=["a"])
+        next(follower := leases.changes.follow(0))
+        own.stop()
+        shutil.rmtree(tmp_path)
+        own.start(Leases)
+        with connect(Leases, own.address) as other:
+            assert other.add(names=[*"xy"]) == [1, 2]
+        with pytest.raises(EventsLost) as caught:
+            next(follower)
+    assert (caught.value.reason, caught.value.resume_after) == ("replaced", 0)
+
+
+@pytest.mark.full
+def test_a_feed_that_returns_refuses_its_old_followers(own: Server) -> None:
     own.start(Leases)
     with connect(Leases, own.address) as old, connect(Returned, own.address) as new:
         old.add(names=["a"])
@@ -168,9 +196,8 @@ def test_a_feed_that_returns_refuses_its_old_followers_and_serves_those_that_wai
         deploy(own, Dropped)
         with pytest.raises(UpgradePending):
             next(follower)
-        waiting = new.changes.follow()
         deploy(own, Returned)
         new.add(names=[*"bc"])
-        assert take(waiting, 1).result(DEADLINE_S) == [(3, Change("b"))]
-        with pytest.raises(EventsLost):
+        with pytest.raises(EventsLost) as caught:
             next(follower)
+        assert next(new.changes.follow(caught.value.resume_after)) == (3, Change("b"))

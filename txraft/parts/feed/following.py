@@ -11,7 +11,7 @@ from txraft.client import Remote
 from txraft.errors import EventsLost, Unavailable, UpgradePending
 from txraft.parts import leases
 from txraft.parts.feed.events import event_type
-from txraft.parts.feed.state import Feed
+from txraft.parts.feed.state import Feed, Page
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.generics import class_of
 from txraft.util.signals import result_or
@@ -35,7 +35,7 @@ class Follower(Generic[T]):
         self._version = class_of(proxy.txraft_machine).version
         self._outage = leases.Outage("a follower of a feed")
         self._after = after  # The number of the last event that was fetched.
-        self._predates_feed = False
+        self._cluster = b""  # The first `Page.cluster` that wasn't empty.
         self._page: deque[tuple[int, T]] = deque()
         if self._remote.is_blocking:
             self._remote.run(self._start())
@@ -72,23 +72,17 @@ class Follower(Generic[T]):
             try:
                 last = await self._remote.call(self._feed.last_number)
             except UpgradePending:
-                last, self._predates_feed = 0, True
+                last = 0
             self._after = last if self._after is None else self._after
         return self._after
 
     async def _fill(self) -> None:
         """Try to fill the empty `_page`."""
         after = await self._persist(self._ask_for_present)
-        try:
-            page = await self._persist(lambda: self._fetch(after))
-        except EventsLost as lost:
-            if not self._predates_feed or lost.reason == "unreadable":
-                raise
-            self._after = lost.resume_after  # The new feed continues the numbers of a dropped one.
-            return
+        page = await self._persist(lambda: self._fetch(after))
         # Another task may have fetched the same page in the meantime.
         if page and self._after == after:
-            self._after, self._predates_feed = page[-1][0], False
+            self._after = page[-1][0]
             self._page += page
 
     async def _persist(self, attempt: Callable[[], Awaitable[R]]) -> R:
@@ -105,9 +99,10 @@ class Follower(Generic[T]):
     async def _fetch(self, after: int) -> list[tuple[int, T]]:
         """Wait for the events after a number. Return none if the servers have switched to a class that may fit."""
         remote, query, digest = self._remote, self._feed._txraft_page, self._type.digest
-        version, first, encoded = await remote.wait(lambda page: page[2] != [], query, after, digest)
-        if encoded is None:
-            version, first, encoded = await remote.call(query, after, self._type.description)
+        found = await remote.wait(lambda page: self._checked(page, after).events != [], query, after, digest)
+        if found.events is None:
+            found = self._checked(await remote.call(query, after, self._type.description), after)
+        _, version, first, encoded = found
         page, cause = list[tuple[int, T]](), None
         for number, data in enumerate(encoded or (), first):
             try:
@@ -122,12 +117,24 @@ class Follower(Generic[T]):
             if version >= self._version:
                 raise EventsLost(after, "unreadable", first) from cause
             leases.log.warning("a follower can't read event %d, and waits for version %d", first, self._version)
-            await remote.wait(lambda page: page[0] > version, query, after, digest)
+            await remote.wait(lambda page: page.version > version, query, after, digest)
+        return page
+
+    def _checked(self, page: Page, after: int) -> Page:
+        """Return the page, unless it is from a new cluster at the same address, whose numbers have started again."""
+        self._cluster = self._cluster or page.cluster
+        if page.cluster != self._cluster:
+            raise EventsLost(after, "replaced", 0)
         return page
 
 
 def _begin_now(remote: Remote, request: Coroutine[Any, Any, object]) -> None:
-    """Run a coroutine in the background, and ignore its errors. Unlike a task, it starts before any later call."""
+    """
+    Run a coroutine in the background, and ignore its errors.
+
+    An asyncio task would start only after the caller's next call, whose events the follower would then miss. This does
+    what an eager task does from Python 3.12 on.
+    """
     if remote.is_asyncio:
         with contextlib.suppress(Exception):  # This includes the final `StopIteration`.
             while (future := request.send(None)) is None:

@@ -8,13 +8,14 @@ import inspect
 from collections.abc import Callable
 from itertools import takewhile
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from txraft import Machine, helper, query
 from txraft.errors import EventsLost
 from txraft.parts.arguments import MAX_ROWS, require_number
 from txraft.parts.feed.events import EventType, event_type
 from txraft.typed.calls.narrowing import readability_test
+from txraft.typed.calls.wire import digest
 from txraft.typed.model.machine import DECLARED_TYPE, Unsaved, attributes_of, replica_of, root_of
 from txraft.typed.model.scope import RUNNING
 
@@ -30,6 +31,15 @@ PAGE_BYTES = 64 << 10
 """A page ends with the event that takes it to this size."""
 TESTED_BYTES = 4 << 10
 """The same for a follower with a different event type, because testing what it can read is slow."""
+
+
+class Page(NamedTuple):
+    """What a follower gets for one request."""
+
+    cluster: bytes  # A digest of the cluster's secret, which a restore keeps. Empty until there is a secret.
+    version: int  # The machine's active version.
+    first: int  # The first event's number.
+    events: list[bytes] | None  # It ends before an event that the follower would misread. None if that is the first.
 
 
 class Feed(Machine, Generic[T]):
@@ -109,7 +119,9 @@ class Feed(Machine, Generic[T]):
         """
         require_number("limit", limit, 1, MAX_ROWS)
         first, events = self.__events_after(after, limit)
-        return [*enumerate(events[: len(self.__encoded(events, PAGE_BYTES))], first)]
+        page, kind = self.__encoded(events, PAGE_BYTES), _declared_type(vars(self).get(DECLARED_TYPE))
+        # Return copies, because the owner's command or query might change them.
+        return [*enumerate(map(kind.decode, page) if kind else copy.deepcopy(events[: len(page)]), first)]
 
     @helper
     def follow(self, after: int | None = None) -> Follower[T]:
@@ -134,23 +146,26 @@ class Feed(Machine, Generic[T]):
         return Follower(self, after)
 
     @query
-    def _txraft_page(self, after: int, reader: bytes) -> tuple[int, int, list[bytes] | None]:
+    def _txraft_page(self, after: int, reader: bytes) -> Page:
         """
-        Like `read`, for a follower. Return the machine's active version, the first number, and the encoded events.
-
-        The list ends before an event that the follower can't read without loss, and is None if that is the first one.
+        Like `read`, for a follower.
 
         :param reader: the `description` of the follower's `EventType`. With its `digest`, only the same type can read.
         """
-        version, kind = root_of(self).version, self.__type
+        replica = replica_of(root := root_of(self))
         first, events = self.__events_after(after, MAX_ROWS)
+        cluster = digest(replica.sources.secret) if replica and replica.sources.secret else b""
+        return Page(cluster, root.version, first, self.__encoded_for(reader, events))
+
+    def __encoded_for(self, reader: bytes, events: list[T]) -> list[bytes] | None:
+        kind = self.__type
         if events and reader != kind.digest:
             if len(reader) == len(kind.digest):
-                return version, first, None
+                return None
             if is_readable := readability_test(kind.kind, reader):
                 page = self.__encoded(events[:100], TESTED_BYTES)
-                return version, first, page[: len([*takewhile(is_readable, events[: len(page)])])] or None
-        return version, first, self.__encoded(events, PAGE_BYTES)
+                return page[: len([*takewhile(is_readable, events[: len(page)])])] or None
+        return self.__encoded(events, PAGE_BYTES)
 
     @property
     def __type(self) -> EventType:
