@@ -5,6 +5,7 @@ import json
 import pytest
 from twisted.internet.task import deferLater
 
+from tests.support.shares import Shares
 from tests.support.typed_site import Site
 from txraft import Machine, command
 from txraft.parts import Feed, Jobs
@@ -62,11 +63,22 @@ def test_lost_events_and_wrong_names_are_errors(site):
 
 
 @pytest.mark.full
-def test_an_outage_ends_it_with_the_number_to_continue_from(site):
+def test_it_waits_through_an_outage_and_says_so_once(site):
     site.post("a")
     running, out, err = site.begin("follow notes")
     site.run(1)
-    for node in site.leader, site.other:
-        site.cluster.crash(node.settings.server_id)
-    assert (site.servers.result(running, 120), out.getvalue()) == (1, "")
-    assert err.getvalue().endswith("To continue without a gap, add --after 1.\n")
+    for name in site.cluster.ids:
+        site.cluster.crash(name)
+    site.run(30)
+    running.cancel()
+    assert (site.servers.result(running, 1), out.getvalue()) == (0, "")
+    assert err.getvalue().count("keeps trying") == 1
+
+
+@pytest.mark.full
+def test_the_events_before_one_without_json_are_printed(monkeypatch):
+    site = Site(monkeypatch, Shares)
+    site.raftctl("call divide [1,1,1,0,1]")
+    status, out, err = site.raftctl("follow --after 0")
+    assert (status, [line.split()[0] for line in out.splitlines()]) == (1, [*"123"])
+    assert "ZeroDivisionError" in err and err.endswith("To skip the next event, add --after 4.")

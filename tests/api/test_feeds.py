@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import jsonschema
 import pytest
 
+from tests.support.shares import Shares
 from tests.support.simulated_api import PASSWORD, Ports, serving
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import fed, fed_capped, fed_migrated
@@ -173,6 +174,20 @@ def test_an_outage_is_an_event_so_that_a_browser_reconnects():
     assert [(each.response.status, last_problem(each)["status"]) for each in (running, resuming)] == [(200, 503)] * 2
     assert resuming.response.body.startswith(b"retry: 1000\nid: 7\n\n")
     assert b"id:" not in follow(ports, at=survivor).response.body
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("count", [0, 1, 600])
+def test_the_events_before_one_without_json_arrive_and_then_a_problem_that_names_it(count):
+    ports = serving(Shares, parts=["shares"])
+    ports.ask("POST", "/call/divide", {"parts": [1] * count + [0, 1]})
+    client = follow(ports, "/feeds/shares?after=0")
+    ports.cluster.run(1)
+    problem = last_problem(client) if count else client.response.json
+    assert numbers(client) == [*range(1, count + 1)]
+    assert (problem["status"], problem["reason"], problem["resume_after"]) == (410, "unreadable", count + 1)
+    assert "ZeroDivisionError" in problem["detail"]
+    assert numbers(follow(ports, f"/feeds/shares?after={count + 1}")) == [count + 2]
 
 
 def test_a_stream_needs_a_user_and_ends_when_the_user_is_removed(board):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -12,10 +12,11 @@ from txraft.api.exchange import LAST_EVENT_ID, BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.frontend import User
 from txraft.typed.json.description import MachineInfo, MethodInfo, quoted, suggestion
-from txraft.typed.json.json_calls import MethodRaised, call_from_values
+from txraft.typed.json.json_calls import MethodRaised, WrongResult, call_from_values
 from txraft.typed.model.parts import full_name
 
 MAX_NUMBER = 2**53
+PAGE_EVENTS = 1000
 
 Describe = Callable[[], tuple[MachineInfo, dict[str, MethodInfo]]]
 """Returns the description of the active class, and the methods that the client may call."""
@@ -33,12 +34,13 @@ class FeedStream(Watch):
     :raises Problem: no such feed is served.
     """
 
-    __slots__ = ("_after", "_describe", "_empty", "_has_started", "_path")
+    __slots__ = ("_after", "_describe", "_empty", "_has_started", "_limit", "_path")
     _split_bytes = 96 << 10  # A page is about 64 KiB, and converting it in pieces would take twice as long.
 
     def __init__(self, exchange: BaseExchange, path: str, describe: Describe, user: User, later: Later) -> None:
         self._path, self._describe, self._empty, self._has_started = path, describe, b"", False
         self._after: int | None = None
+        self._limit = PAGE_EVENTS
         super().__init__(exchange, self._next_query(), user, later)
 
     def follow(self, query: bytes) -> None:
@@ -64,16 +66,31 @@ class FeedStream(Watch):
         return about.method(full_name(self._path, "last_number" if self._after is None else "read"))
 
     def _next_call(self) -> bytes:
-        return call_from_values(self._next_query(), {} if self._after is None else {"after": self._after})
+        arguments = {} if self._after is None else {"after": self._after, "limit": self._limit}
+        return call_from_values(self._next_query(), arguments)
 
     def _convert(self, outcome: bytes) -> None:
         self._method = self._next_query()
+        self._attempt(super()._convert, outcome)
+
+    def _slice(self, coming: Iterator[bytes], made: list[bytes]) -> None:
+        self._attempt(super()._slice, coming, made)
+
+    def _attempt(self, convert: Callable[..., None], *arguments: object) -> None:
+        """Run a step of a page's conversion. If an event has no JSON, halve the page until only that event is left."""
         try:
-            super()._convert(outcome)
+            convert(*arguments)
         except MethodRaised as error:
             if error.name == "EventsLost":
                 raise Problem(Kind.EVENTS_LOST, error.message, **error.attributes) from None
             raise
+        except WrongResult as error:
+            after, self._limit = self._after or 0, self._limit // 2
+            if not self._limit:
+                why = f"the event after {after} can't be converted to JSON: {error}"
+                raise Problem(Kind.EVENTS_LOST, why, after=after, reason="unreadable", resume_after=after + 1) from None
+            self._call, self._seen = self._next_call(), self._empty
+            self._ask()
 
     def _send(self, result: bytes) -> None:
         if self._after is None:

@@ -1,6 +1,9 @@
 """Chromium, curl and `raftctl follow` follow a feed of real servers, which are killed in the middle."""
 
 import json
+import pathlib
+import re
+import shutil
 import signal
 import subprocess
 import time
@@ -11,6 +14,8 @@ from tests.support.observed import CALM, chromium, get, make_servers, start_heal
 from tests.support.processes import DEADLINE_S, RAFTCTL, environment, free_ports, run, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.full]
+
+MANUAL = pathlib.Path(__file__).parents[3] / "docs" / "http.md"
 
 BOARD = """
 from txraft import Machine, command
@@ -113,6 +118,27 @@ def test_a_browser_resumes_by_itself_until_the_events_are_gone(tmp_path, stack):
     assert (page("seen"), page("problems").count(410), page("problems")[-1]) == (expected, 1, 410)
 
 
+def test_the_page_of_the_manual_reads_the_state_again_after_lost_events(tmp_path, stack):
+    [snippet] = re.findall(r"(?s)```javascript\n(async function follow.*?)```", MANUAL.read_text())
+    page = """
+        window.seen = [], window.states = 0;
+        const getState = async () => [++states, await (await fetch("/call/notes.last_number")).json()];
+        const apply = (state, event) => seen.push([state, event]);
+    """
+    browser, [server] = stack.enter_context(chromium(tmp_path / "profile")), boards(tmp_path, stack, 1)
+    browser.get(url(server, "/openapi.json"))
+    browser.execute_script(page + snippet.replace("/api/feeds/changes", "/feeds/notes"))
+
+    def gets(state, text):
+        post(server, text)
+        return [state, text] in browser.execute_script("return seen")
+
+    wait_until(lambda: gets(1, "before"), "the page follows")
+    post(server, "too many", 3001)
+    wait_until(lambda: gets(2, "after"), "the page has started over")
+    assert not any(text == "too many" for _, text in browser.execute_script("return seen"))
+
+
 def test_curl_gets_the_events_after_a_number_or_an_error(tmp_path, stack):
     [server] = boards(tmp_path, stack, 1)
     post(server, "a", 3001)
@@ -138,3 +164,25 @@ def test_raftctl_outlives_the_leader_and_ends_quietly(tmp_path, stack):
     staying.send_signal(signal.SIGINT)
     assert (staying.communicate(timeout=DEADLINE_S), staying.returncode) == ((b"", b""), 0)
     assert (piped.wait(DEADLINE_S), piped.stderr.read()) == (1, b"")
+
+
+def test_raftctl_outlasts_a_restart_but_does_not_continue_in_a_new_cluster(tmp_path, stack):
+    [server] = boards(tmp_path, stack, 1)
+    post(server, "a")
+    following = begin(stack, *RAFTCTL, "follow", "--after", "0", "--server", f"127.0.0.1:{server.http_port}")
+    assert following.stdout.readline() == b'1 "a"\n'
+    server.kill()
+    assert b"keeps trying" in following.stderr.readline()
+    server.start(stack)
+    post(server, "b")
+    assert following.stdout.readline() == b'2 "b"\n'
+
+    server.kill()
+    assert b"keeps trying" in following.stderr.readline()
+    following.send_signal(signal.SIGSTOP)  # Until the new cluster has passed its number.
+    shutil.rmtree(server.directory / "raft-data")
+    server.start(stack)
+    post(server, "c", 3)
+    following.send_signal(signal.SIGCONT)
+    out, err = following.communicate(timeout=DEADLINE_S)
+    assert (following.returncode, out, b"restored or replaced" in err, b"--after" in err) == (1, b"", True, False)
