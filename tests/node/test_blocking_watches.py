@@ -8,7 +8,9 @@ from twisted.internet.task import deferLater
 from tests.support.memory_links import log_lines
 from txraft import Machine, command, query
 from txraft.frontend import Host
+from txraft.node.requests import blocking_watches
 from txraft.node.requests.blocking_watches import BANS_S
+from txraft.node.requests.slow_queries import MAX_WAITING
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
@@ -36,7 +38,8 @@ class World:
         machine = (lambda: TypedStateMachine(Counter)) if is_typed else RecordingMachine
         self.cluster = Cluster(0, size, machine=machine)
         self.command = encode_call(Counter.add, (), {}) if is_typed else b"add"
-        self.request = encode_call(Counter.report, ("hunter2",), {}) if is_typed else b"report hunter2"
+        self.is_typed, self.has_cursor = is_typed, False
+        self.request = self.request_for("hunter2")
         self.query_s, self.forks, self.answers, self.elections = 0.4, 0, [], []
         self.cluster.start()
         self.leader = self.cluster.elect()
@@ -44,6 +47,9 @@ class World:
         self.term, self.watch = self.leader.raft.term, None
         for server in self.cluster.servers.values():
             self._slow_down(server, can_fork)
+
+    def request_for(self, token):
+        return encode_call(Counter.report, (token,), {}) if self.is_typed else f"report {token}".encode()
 
     def _slow_down(self, server, can_fork):
         clock, node = server.clock, self.cluster.node(server.server_id)
@@ -79,7 +85,8 @@ class World:
         if self.watch is None:
             self.leader, seen = leader, self.answers[-1:]
             host = Host(leader, self.cluster.servers[leader.settings.server_id].clock)
-            self.watch = watch = host.watch(self.request, lambda answer: [answer] != seen)
+            request = self.request_for(f"after {len(self.answers)}") if self.has_cursor else self.request
+            self.watch = watch = host.watch(request, lambda answer: [answer] != seen)
             watch.addCallback(self.answers.append).addBoth(lambda _: setattr(self, "watch", None))
 
 
@@ -120,6 +127,45 @@ def test_a_query_that_cannot_run_in_a_child_is_held_for_a_growing_time(is_typed)
     assert len(world.answers) >= 3
     assert any("report" in line and f"For {BANS_S[1]} s" in line for line in lines)
     assert "hunter2" not in "".join(lines)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("is_typed", "most"), [(True, 3), (False, 9)])
+def test_a_query_whose_argument_keeps_changing_causes_no_loop(is_typed, most):
+    world = World(is_typed)
+    world.has_cursor = True
+    world.run(8 if is_typed else 20)
+    assert 1 <= len(world.elections) <= most
+    assert len(world.answers) >= 6
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("query_s", [0, 0.4])
+def test_many_other_watches_of_a_blamed_method_get_results_from_few_children(query_s):
+    world = World(is_typed=True)
+    world.run(3)
+    world.watch.cancel()
+    node, answers, term = world.leader, [], world.leader.raft.term
+    world.cluster.run(3)
+    server, world.query_s, world.forks = world.cluster.servers[node.settings.server_id], query_s, 0
+    for number in range(MAX_WAITING + 10):
+        Host(node, server.clock).watch(world.request_for(str(number)), bool).addBoth(answers.append)
+    assert world.cluster.run_until(lambda: len(answers) == MAX_WAITING + 10, 60 if query_s else 1.5)
+    assert ({answer[:1] for answer in answers}, node.raft.term) == ({b"="}, term)
+    assert world.forks == MAX_WAITING + 10 if query_s else 0 < world.forks < 10
+
+
+@pytest.mark.full
+def test_a_query_that_has_long_been_quick_starts_again_with_the_shortest_ban(monkeypatch):
+    monkeypatch.setattr(blocking_watches, "FORGET_S", 1)
+    world = World(is_typed=False)
+    world.run(3)
+    world.query_s = 0
+    world.run(BANS_S[0] + 3)
+    world.query_s = 0.4
+    with log_lines() as lines:
+        world.run(2)
+    assert f"For {BANS_S[0]} s" in next(line for line in lines if "watched" in line)
 
 
 @pytest.mark.parametrize("is_typed", [False, True])

@@ -113,6 +113,11 @@ class SlowQueries:
     def can_fork(self) -> bool:
         return self._forker is not None
 
+    @property
+    def backlog(self) -> int:
+        """How many runs are waiting for a child."""
+        return len(self._waiting)
+
     def finish(self, first: Unfinished, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
         """
         Complete a read in a forked child, after one of its queries was interrupted as too slow.

@@ -182,7 +182,8 @@ class Watches:
         The caller can then pass the index to `wait`, and skip the watch's first read. For a slow query, that would cost
         a fork. A typed query that reads a clock would have a new answer each time, although nothing has changed.
 
-        For a query that is held (see `BlockingWatches`), return 0, so that the watch starts by waiting.
+        For a query that is held or needs a child (see `BlockingWatches`), return 0, so that the watch starts by waiting
+        for its turn.
         """
         if self.blocking.is_held(request):
             return 0
@@ -192,7 +193,7 @@ class Watches:
             return self._shared_index
         slow = self._slow.get(request)
         if slow is None or not slow.index or isinstance(slow.answer, Exception) or is_news(slow.answer):
-            return None
+            return 0 if slow is None and self.blocking.needs_child(request) else None
         return slow.index
 
     def record_answer(self, request: bytes, answer: object) -> int | None:
