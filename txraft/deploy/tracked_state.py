@@ -33,7 +33,7 @@ class TrackedState(State):
     :ivar activations: each version of the code that has been active since the restored snapshot, oldest first.
     :ivar ignored: the kinds of difference from the active code to ignore. Set only for a replay in a child process.
     :ivar checksums: the checksums of the results of applied calls.
-    :ivar on_results: if set, it is called with the results of each batch of commands.
+    :ivar on_results: if set, it is called with the first index and the results of each batch of commands.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class TrackedState(State):
         self.code = self._code = code
         self.activations = list[Activate]()
         self.ignored: Collection[Unconfirmed] = ()
-        self.on_results: Callable[[Sequence[object]], None] | None = None
+        self.on_results: Callable[[int, Sequence[object]], None] | None = None
         self._on_failure = on_failure
         self._difference = Unconfirmed.NONE
         """How `code` differs from the active code."""
@@ -224,7 +224,7 @@ class TrackedState(State):
     ) -> Sequence[object]:
         results = super()._apply_commands(first_index, commands, time_ms, is_late)
         if self.on_results is not None:
-            self.on_results(results)
+            self.on_results(first_index, results)
         return results
 
     def _before_change(self, first_index: int) -> None:

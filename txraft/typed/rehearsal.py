@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import linecache
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import zip_longest
 from typing import Any
 
@@ -19,7 +19,7 @@ from txraft.typed.json.json_calls import read_call
 from txraft.typed.spelling import Spelling
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration_entries import problem_of
-from txraft.util.differences import Change, Outcome
+from txraft.util.differences import Change, Doubt, Outcome
 from txraft.util.failure_log import Suspect
 
 
@@ -28,7 +28,7 @@ class RehearsedClass:
 
     def __init__(self, replica: Any, old_lines: Collection[bytes]) -> None:
         """`old_lines` are the stripped lines of the active code's source."""
-        self._old_lines, self._has_other_refusals = old_lines, False
+        self._old_lines, self._had_other_refusals = old_lines, False
         self._replica: TypedStateMachine = replica
         self._log = self._replica.bug_log.failure_log
         self._log.standby_since = lambda: 1
@@ -41,7 +41,7 @@ class RehearsedClass:
 
         :raises WrongVersion: the class can't serve this state.
         """
-        replica = self._replica
+        replica, self._had_other_refusals = self._replica, False
         if why := replica.class_refusal or replica.meaning_refusal:
             raise WrongVersion(why)
         if not replica.is_version_pending:
@@ -80,10 +80,23 @@ class RehearsedClass:
         """Yield the calls, timers and hooks of the last entry whose outcomes differ from the active code's."""
         suspects = {each.failure[1:]: each for each in self._suspects} if new[1] else {}
         failing = {place for place, _ in old[1]} ^ {place for place, _ in new[1]}
-        self._has_other_refusals |= bool(failing - {place for place, _ in suspects})
+        refusals, had_refusals = failing - {place for place, _ in suspects}, self._had_other_refusals
+        self._had_other_refusals |= bool(refusals)
+
+        def change(name: str, place: int | str, raised: str, texts: Callable[[], tuple[str, ...]]) -> Change:
+            if (suspect := suspects.get((place, raised))) is None:
+                return Change(name, raised, "", texts)
+            # The rule of `txraft.deploy.canary`. Timers may run both before and after the calls.
+            doubt = Doubt.EARLIER_ENTRY if had_refusals else Doubt.NONE
+            if any(isinstance(it, str) or isinstance(place, str) or it < place for it in refusals):
+                doubt = Doubt.SAME_ENTRY
+            if linecache.getline(suspect.path, suspect.line).strip().encode() not in self._old_lines:
+                doubt = Doubt.NONE
+            return Change(name, raised, f"{os.path.basename(suspect.path)}:{suspect.line}", texts, doubt)
+
         for place, raised in dict.fromkeys(new[1]):
             if isinstance(place, str) and (place, raised) not in old[1]:
-                yield Change(place, raised, self._bug_at(suspects.get((place, raised))), lambda: ("", "", ""))
+                yield change(place, place, raised, lambda: ("", "", ""))
         if old[0] is None or new[0] is None:
             return
         calls = calls_in(command)
@@ -92,23 +105,17 @@ class RehearsedClass:
             if before == after:
                 continue
             raised = error_name(after).rpartition(".")[2] if after[:1] == b"!" else ""
-            suspect = suspects.get((number, raised))
+            is_known = (number, raised) in old[1]
             # A bug's message isn't part of the method's behavior, and may name a variable that was renamed.
-            if not (suspect and (number, raised) in old[1]) and not self._are_equal(call, before, after):
+            if not (is_known and (number, raised) in suspects) and not self._are_equal(call, before, after):
                 name = found[0] if (found := read_call(call.removeprefix(FROM_LEADER))) else "sql"
-                yield Change(name, raised, self._bug_at(suspect), functools.partial(self._texts, call, before, after))
+                texts = functools.partial(self._texts, call, before, after)
+                yield change(name, number, "" if is_known else raised, texts)
 
-    def _bug_at(self, suspect: Suspect | None) -> str:
-        """Return a bug's file and line, unless it may be a mere consequence; see `txraft.deploy.canary`."""
-        if suspect is None:
-            return ""
-        is_old_line = linecache.getline(suspect.path, suspect.line).strip().encode() in self._old_lines
-        return "" if self._has_other_refusals and is_old_line else f"{os.path.basename(suspect.path)}:{suspect.line}"
-
-    def crash(self, command: bytes, old: Outcome, error: BaseException) -> Change:
+    def crash(self, commands: list[bytes], error: BaseException) -> Change:
         """Describe an exception that would stop a server, such as `RecursionError`."""
         (code, line), name = users_line(error), type(error).__name__
-        call = "; ".join(self._spelling.spell(command)) if command else ""
+        call = "; ".join(self._spelling.spell(commands[0])) if commands[0] else ""
         place = f"{os.path.basename(code.co_filename)}:{line}"
         return Change(call.partition("(")[0] or "wake", name, place, lambda: (call, "", name))
 

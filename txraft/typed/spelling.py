@@ -7,7 +7,7 @@ import itertools
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_type_hints
 
 import msgspec
 from msgspec import inspect as kinds
@@ -32,6 +32,8 @@ HIDDEN = "(hidden)"
 
 _HIDEABLE = frozenset({str, bytes, list, dict})
 """The types that may be or contain a secret. Numbers aren't redacted, because a lock's fencing token isn't a secret."""
+
+_QUANTITIES = (kinds.DecimalType, kinds.DateTimeType, kinds.DateType, kinds.TimeDeltaType, kinds.NoneType)
 
 _Candidate = tuple[str, kinds.Type | None]
 """A possible field name and type of a value. A value inside a union type has several candidates."""
@@ -108,18 +110,25 @@ class Spelling:
         Describe the result or the exception of a call.
 
         A secret argument may come back in any text, even in that of a later call. So if the call or the class has a
-        secret, only numbers and the classes of exceptions are shown.
+        secret, only numbers, times and the classes of exceptions are shown.
         """
         spelled = "".join(self.spell(call))
         is_secret = self.has_secrets or HIDDEN in spelled or MASK in spelled
         if outcome[:1] == b"!":
             return (error_name(outcome) if is_secret else error_in(outcome)).removesuffix(": ")
         text = show_outcome(outcome) or ""
-        if is_secret and '"' in text:
+        if is_secret and '"' in text and not self._returns_quantity(call):
             return HIDDEN
         with suppress(ValueError):
             return readable(dumps(_without_secrets(loads(text), _Place.of([("", None)], self._known))))
         return "a refusal" if outcome[:1] == b"?" else "a value that can't be shown"
+
+    def _returns_quantity(self, call: bytes) -> bool:
+        """Return whether a call's result is a decimal or a time, which are encoded as text, but aren't secrets."""
+        found = read_call(call.removeprefix(FROM_LEADER))
+        method = self._methods.get(found[0]) if found else None
+        result = get_type_hints(method).get("return", Any) if method else Any
+        return all(isinstance(each, _QUANTITIES) for each in alternatives(type_info(result)))
 
     @functools.cached_property
     def has_secrets(self) -> bool:

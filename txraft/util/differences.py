@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -11,6 +12,14 @@ MAX_CHARACTERS = 200
 
 Outcome = tuple[bytes | None, list[tuple[int | str, str]]]
 """An entry's encoded result, if it has one, and the place and class of each exception. See `failure_log.Failure`."""
+
+
+class Doubt(enum.Enum):
+    """Whether a bug may be a mere consequence of an earlier call that only one of the two codes has refused."""
+
+    NONE = enum.auto()
+    EARLIER_ENTRY = enum.auto()
+    SAME_ENTRY = enum.auto()
 
 
 class Change(NamedTuple):
@@ -24,6 +33,7 @@ class Change(NamedTuple):
     raised: str
     bug_at: str
     texts: Callable[[], tuple[str, ...]]
+    doubt: Doubt = Doubt.NONE
 
 
 class Difference(msgspec.Struct):
@@ -32,6 +42,8 @@ class Difference(msgspec.Struct):
 
     :ivar raised: the class of the new code's exception; empty if it returns a result.
     :ivar bug_at: the file and the line if that exception is new and looks like a bug, else empty.
+    :ivar is_bug: whether that exception counts as a bug, which it doesn't while there is a `Doubt`.
+    :ivar retry_index: an entry to apply again, from the active code's state, to settle the doubt; or 0.
     :ivar count: how many of the method's `calls` differ. `calls` is 0 for a timer or a hook.
     """
 
@@ -42,6 +54,8 @@ class Difference(msgspec.Struct):
     call: str
     old: str
     new: str
+    is_bug: bool = False
+    retry_index: int = 0
     count: int = 0
     calls: int = 0
 
@@ -52,7 +66,7 @@ class Findings(msgspec.Struct):
 
     :ivar source: the file of the new state machine.
     :ivar version: the higher version that was activated before the first command; 0 if there is none.
-    :ivar stopped_index: the entry at which an exception would have stopped a server; 0 if there is none.
+    :ivar stopped_at: the batch of entries in which an exception would have stopped a server; empty if there is none.
     :ivar migration_s: None if the release has no pending migration.
     """
 
@@ -61,7 +75,7 @@ class Findings(msgspec.Struct):
     version: int = 0
     commands: int = 0
     differences: list[Difference] = []
-    stopped_index: int = 0
+    stopped_at: list[int] = []
     migration_s: float | None = None
     migration_problem: str = ""
 
@@ -78,7 +92,11 @@ class Tally:
         if (key := change[:3]) not in self._groups:
             call, old, new = (it[:MAX_CHARACTERS] + "..." * (len(it) > MAX_CHARACTERS) for it in change.texts())
             self._groups[key] = Difference(*key, index, call, old, new)
-        self._groups[key].count += 1
+        group = self._groups[key]
+        group.count += 1
+        group.is_bug |= bool(change.bug_at) and change.doubt is Doubt.NONE
+        if change.doubt is Doubt.EARLIER_ENTRY:
+            group.retry_index = group.retry_index or index
 
     def finish(self, calls: dict[str, int]) -> Findings:
         """Return the findings, with bugs first. `calls` has the number of calls of each method."""

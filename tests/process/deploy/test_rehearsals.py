@@ -9,12 +9,12 @@ import os
 import pathlib
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import types
 
-import psutil
 import pytest
 
 from tests.support.deployed import OLD, Deployed, Load, deploy, stop
@@ -22,6 +22,7 @@ from tests.support.processes import (
     DEADLINE_S,
     RAFTCTL,
     ask,
+    children,
     environment,
     free_ports,
     is_gone,
@@ -118,7 +119,7 @@ def test_the_json_report_has_the_same_facts(wallet):
 
 
 def test_the_unchanged_release_passes_and_is_named_as_the_active_code(wallet):
-    assert "is the active code" in rehearse(wallet, WALLET, "--same", status=0)
+    assert "equal the active code" in rehearse(wallet, WALLET, "--same", status=0)
 
 
 def test_a_refactoring_that_moves_lines_and_builds_a_dict_backwards_passes(wallet):
@@ -142,7 +143,17 @@ def test_a_new_deliberate_raise_is_no_bug(wallet):
 def test_an_old_line_that_misses_a_deliberately_refused_account_is_no_bug(wallet):
     refusal = 'if tier == "gold":\n            raise Refused(tier)\n        self.mails.put'
     found = report(wallet, edited(WALLET, "self.mails.put", refusal), status=0)
-    assert [each["raised"] for each in found["differences"]][:2] == ["Refused", "KeyError"]
+    missed = found["differences"][0]
+    assert (missed["raised"], missed["is_bug"]) == ("KeyError", False) and missed["bug_at"] and missed["retry_index"]
+
+
+def test_a_deliberate_refusal_does_not_excuse_a_bug_in_an_old_line(tmp_path, stack):
+    source = edited(OLD, "+ amount", "+ amount * RATES[account]") + 'RATES = {"ann": 1, "bo": 1}\n'
+    [server] = deploy(tmp_path, stack, 1, source, [BANK])
+    call(server, "deposit", "ann", "5000")
+    call(server, "deposit", "bo", "1")
+    source = edited(source, "amount < 0", "amount > 1000", '"bo"', '"Bo"')
+    assert f"now raise KeyError, at {line_of(source, 'RATES[')}. " in rehearse(server, source, status=1)
 
 
 def test_a_bug_in_a_timer_is_caught(wallet):
@@ -179,8 +190,13 @@ def test_code_that_cannot_be_imported_fails(wallet, source, named):
     assert named in report(wallet, source, status=1)["failure"]
 
 
-def test_in_the_wrong_directory_the_old_code_is_named(wallet, tmp_path):
-    assert f"{wallet.directory}/bank.py is the active code" in run(command_for(wallet), tmp_path).stdout
+def test_the_old_code_is_not_rehearsed_in_place_of_the_release(wallet, tmp_path):
+    done = run(command_for(wallet), tmp_path)
+    assert done.returncode == 1 and "run this command in its directory" in done.stdout
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src" / "bank.py").write_text(FEE_BUG)
+    done = run(command_for(wallet), tmp_path, wallet.directory)
+    assert done.returncode == 1 and f"imports {wallet.directory}/bank.py, and not {tmp_path}/src/" in done.stdout
 
 
 def test_since_limits_the_commands_and_none_is_no_success(wallet):
@@ -225,8 +241,9 @@ def test_a_migration_runs_on_the_newest_state_and_earlier_releases_raise_no_alar
     redeploy(server, OLD)
     call(server, "deposit", "ann", "3")
     found = report(server, OLD, "--same", status=0)
-    assert found["commands"] == 1 and found["changed_index"]
-    assert report(server, doubling, status=0)["differences"][0]["new"] == "8"
+    assert (found["commands"], found["is_cut"]) == (2, False)
+    [changed] = report(server, doubling, status=0)["differences"]
+    assert (changed["count"], changed["old"], changed["new"]) == (2, "1", "2")
     assert "The migration of the newest state took" in rehearse(server, MIGRATING, status=0, bank_v1=OLD)
 
     call(server, "deposit", "bo", "0")
@@ -240,7 +257,7 @@ def test_a_migration_runs_on_the_newest_state_and_earlier_releases_raise_no_alar
     call(server, "deposit", "bo", "1")
     stop(server)
     found = report(server, MIGRATING, "--same", status=0, bank_v1=OLD)
-    assert (found["commands"], found["migration_s"]) == (1, None)
+    assert (found["commands"], found["is_cut"], found["migration_s"]) == (1, True, None)
 
 
 NOTES = """
@@ -377,17 +394,19 @@ with txraft.serve(None, bank.Bank, data_dir="data", {settings}) as server:
     assert done.returncode == 1 and "deposit: 1 of 1 calls now raise KeyError" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_long_run_shows_progress_and_a_signal_ends_its_children(wallet, tmp_path, monkeypatch, stack, number):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     slow = "import time\n" + edited(WALLET, "fee = 1", "fee = 1\n        time.sleep(99)")
     directory = release(wallet, slow)
     process = stack.enter_context(started(command_for(wallet), directory))
     wait_until(lambda: "entries" in (directory / "output").read_text(), "progress")
-    children = [each.pid for each in psutil.Process(process.pid).children()]
+    wait_until(lambda: [*tmp_path.glob("*/child")] and len(children(process.pid)) == 3, "both codes and the watcher")
+    started_pids = children(process.pid)
     process.send_signal(number)
-    assert process.wait(DEADLINE_S) == 1 and "interrupted" in (directory / "output").read_text()
-    assert len(children) == 2 and all(map(is_gone, children)) and not [*tmp_path.iterdir()]
+    assert process.wait(DEADLINE_S) == (1 if number == signal.SIGINT else -number)
+    wait_until(lambda: all(map(is_gone, started_pids)), "the children's end")
+    assert not [*tmp_path.iterdir()]
 
 
 # -- a plugin
@@ -429,6 +448,33 @@ def test_an_exception_from_apply_fails_without_what_command_to_text_hides(leases
     said = rehearse(leases, source, status=1)
     assert re.search(rf"now raise KeyError, at \S*{line_of(source, '{}[')}\. .*: lease for host3 -> KeyError", said)
     assert "hunter2" not in said
+
+
+def test_a_plugins_bug_that_needs_a_batch_is_caught(tmp_path, stack):
+    server = lease_server(tmp_path, stack, LEASES, count=0)
+    port = int(re.findall(r"lease_port=(\d+)", (server.directory / "raft.conf").read_text())[0])
+    with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile() as replies:
+        connection.sendall(b"a hunter1\r\nb hunter2\r\nc hunter3\r\n")
+        assert [replies.readline() for _ in range(3)][-1] == "10.0.0.3\n"
+    counting = "self.count = len(self.leases)\n        return [self.lease"
+    source = edited(LEASES, "len(self.leases) + 1", "self.count + 1", "return [self.lease", counting)
+    assert "lease for b -> '10.0.0.1' instead of '10.0.0.2'" in rehearse(server, source, "--same", status=1)
+
+    source = edited(LEASES, "        return address", '        return address if host != "b" else {}[password]')
+    assert report(server, source, status=1)["differences"][0]["call"] == "lease for b"
+    source = edited(LEASES, "return [self.lease", "assert not commands[1:], commands\n        return [self.lease")
+    said = rehearse(server, source, status=1)
+    assert "in the batch of entries" in said and "hunter" not in said
+
+
+def test_a_release_need_not_read_the_snapshots_of_earlier_code(tmp_path, stack):
+    server = lease_server(tmp_path, stack, LEASES, count=1)
+    source = edited(LEASES, "dumps(self.leases)", 'dumps({"v2": self.leases})')
+    redeploy(
+        server, edited(source, 'json.loads(b"".join(chunks))', '(it := json.loads(b"".join(chunks))).get("v2", it)')
+    )
+    found = report(server, edited(source, "(chunks))", '(chunks))["v2"]'), status=1)
+    assert (found["failure"], found["is_cut"], found["commands"]) == ("", True, 0)
 
 
 def test_a_restore_that_fails_is_reported(leases):
@@ -496,7 +542,7 @@ def test_a_rolling_deployment_in_the_window_and_a_killed_server_raise_no_alarm(t
     servers[0].kill()
     for server in servers[::2]:
         found = report(server, LEASES, "--same", status=0)
-        assert found["commands"] == 1 and found["verified_index"]
+        assert found["commands"] == 7 and found["verified_index"]
 
 
 @pytest.mark.cold
@@ -515,7 +561,8 @@ def test_too_little_memory_is_a_refusal_and_no_verdict(leases):
 def test_root_runs_both_codes_as_the_owner_of_the_data(stack):
     top = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
     top.chmod(0o755)
-    source = "import os, sys\nassert sys.argv != ['-c'] or os.getresuid()[2] == int(os.environ.get('OWNER', 0))\n" + OLD
+    identity = "(*os.getresuid(), *os.getresgid(), *os.getgroups(), *filter(None, [os.environ.get('HOME')]))"
+    source = f"import os\nassert 'OWNER' not in os.environ or {identity} == (54321,) * 3 + (54322,) * 3\n" + OLD
     [server] = deploy(top, stack, 1, source, [BANK])
     call(server, "deposit", "ann", "1")
     stop(server)
@@ -523,10 +570,17 @@ def test_root_runs_both_codes_as_the_owner_of_the_data(stack):
         os.chown(path, 54321, 54322)
 
     def rehearse_as(user, mode=0o755):
-        env, directory = environment() | {"OWNER": "54321"}, release(server, source)
+        env, directory = environment() | {"OWNER": "54321", "HOME": "/root"}, release(server, source)
         directory.chmod(mode)
         return subprocess.run(
-            command_for(server), cwd=directory, env=env, user=user, capture_output=True, text=True, check=False
+            command_for(server),
+            cwd=directory,
+            env=env,
+            user=user,
+            extra_groups=[0],
+            capture_output=True,
+            text=True,
+            check=False,
         )
 
     assert "No difference" in (done := rehearse_as(0)).stdout, done.stderr

@@ -88,6 +88,12 @@ def become_owner(data_dir: str, core_map_file: str) -> None:
     os.setgroups(owner.groups)
     os.setgid(owner.gid)
     os.setuid(owner.uid)
+    # The code may need the other variables, which the operator has chosen.
+    for name in ("HOME", "USER", "LOGNAME"):
+        os.environ.pop(name, None)
+    with contextlib.suppress(KeyError):
+        entry = pwd.getpwuid(owner.uid)
+        os.environ.update(HOME=entry.pw_dir, USER=entry.pw_name, LOGNAME=entry.pw_name)
 
 
 @functools.cache

@@ -10,5 +10,6 @@ interface that the node uses to run such code.
 - `child` is the program of that process. `shadowing` makes it import from the archive instead of the installed files,
   and `old_files` does the same for data files.
 
-A source archive never runs in the server's own process, nor in `raftctl`.
+A source archive never runs in the server's own process, nor in that of `raftctl`. The children of `raftctl rehearse`
+run it, but only as the owner of the data directory.
 """

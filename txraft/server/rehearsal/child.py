@@ -8,9 +8,11 @@ makes it restore a different snapshot. `REPORT` makes it run the release's migra
 
 from __future__ import annotations
 
+import os.path
 import re
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, NoReturn
 
 import attrs
@@ -34,7 +36,7 @@ from txraft.machine_extras import extras_of, is_typed
 from txraft.server.isolation import NO_MEMORY, Skipped, isolate
 from txraft.sessions.comparisons import DigestReport
 from txraft.sessions.table import decode_entry
-from txraft.user_code.fingerprint import code_of
+from txraft.user_code.fingerprint import Code, code_of
 from txraft.user_code.overlay import Overlay
 from txraft.user_code.redaction import origin_of
 from txraft.util.differences import Change, Outcome, Tally
@@ -48,14 +50,18 @@ class Release(msgspec.Struct, frozen=True):
     """How to build the new state machine: as `state_machine` in raft.conf says. See `find_state_machine`."""
 
     state_machine: str
-    directories: list[str]
     options: dict[str, str]
 
 
 class Role(msgspec.Struct, frozen=True):
-    """A child's first message, before its `Job`. Without a `release`, it runs a source archive."""
+    """
+    A child's first message, before its `Job`. Without a `release`, it runs a source archive.
+
+    :ivar batch_size: how many entries of one run the state machine gets at a time.
+    """
 
     max_memory_bytes: int
+    batch_size: int = 1
     release: Release | None = None
     old_lines: frozenset[bytes] = frozenset()
 
@@ -70,7 +76,7 @@ class _RehearsalChild(child.ReplayChild):
 
     def work(self) -> None:
         self._role = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Role)
-        self._database_dir, self._tally, self._results = self._scratch, Tally(), list[object]()
+        self._database_dir, self._tally, self._results = self._scratch, Tally(), dict[int, object]()
         super().work()
 
     def _import(self, job: Job) -> IStateMachine:
@@ -79,12 +85,13 @@ class _RehearsalChild(child.ReplayChild):
             return super()._import(job)
         Overlay(self._scratch).install()
         self._begin(channel.IMPORTING)
-        self._plugin = find_state_machine(release.state_machine, release.directories)
+        self._plugin = find_state_machine(release.state_machine)
         machine: IStateMachine = build_with(self._plugin, release.options)
         database: Any = extras_of(machine).txraft_files
         if database is not None:
             database.keep_in(self._scratch)
         for code in codes_of(self._plugin, machine)[:1]:
+            _require_local(code)
             self._tally.findings.source = code.files[0].path
             self._tally.findings.is_active_source = code.has_fingerprint(job.code.fingerprint)
         return machine
@@ -94,19 +101,22 @@ class _RehearsalChild(child.ReplayChild):
         self._calls = (
             features.RehearsedClass(machine, old_lines) if is_typed(machine) else _Plugin(machine, self._plugin)
         )
-        state, expected = self._restore(machine, request), list[Outcome]()
+        state, expected = self._restore(machine, request), list[list[Outcome]]()
         for kind, data in self._frames():
+            runs = self._runs([data], self._role.batch_size)
             if kind is Kind.JOB:
                 state = self._restore(machine, msgspec.msgpack.decode(data, type=Job).request)
             elif kind is Kind.OUTCOMES and self._role.release is None:
-                self._send(kind, msgspec.msgpack.encode([self._apply(state, run) for run in self._runs([data])]))
+                self._send(kind, msgspec.msgpack.encode([self._apply(state, run) for run in runs]))
             elif kind is Kind.OUTCOMES:
-                expected = msgspec.msgpack.decode(data, type=list[Outcome])
+                expected = msgspec.msgpack.decode(data, type=list[list[Outcome]])
             elif kind is Kind.RUNS and self._role.release is None:
-                for run in self._runs([data]):
-                    self._apply(state, run)
+                for run in runs:
+                    state.apply(run)
+                    self._results.clear()
+                    self._alive()
             elif kind is Kind.RUNS:
-                for run, old in zip(self._runs([data]), expected, strict=True):
+                for run, old in zip(runs, expected, strict=True):
                     self._compare(state, run, old)
             elif kind is Kind.DIGEST:
                 self._send(kind, msgspec.msgpack.encode(self._digest(state)))
@@ -119,34 +129,36 @@ class _RehearsalChild(child.ReplayChild):
         self._begin("it read the snapshot")
         # The release must behave as it will once it is the active code.
         state = self._first_state(machine, attrs.evolve(request, is_substitute=bool(self._role.release)))
-        state.on_results = self._results.extend
+        state.on_results = lambda index, results: self._results.update(enumerate(results, index))
         if self._role.release is not None:
             self._tally.findings.version = state.run(self._calls.activate)
         return state
 
-    def _apply(self, state: TrackedState, run: EntryRun) -> Outcome:
-        self._results.clear()
+    def _apply(self, state: TrackedState, run: EntryRun) -> list[Outcome]:
         state.apply(run)
         self._alive()
-        return self._calls.outcome(self._results)
+        results, indexes = self._results, range(run.first_index, run.last_index + 1)
+        return [self._calls.outcome([results.pop(index)] if index in results else []) for index in indexes]
 
-    def _compare(self, state: TrackedState, run: EntryRun, old: Outcome) -> None:
-        if self._tally.findings.stopped_index:
+    def _compare(self, state: TrackedState, run: EntryRun, expected: list[Outcome]) -> None:
+        if self._tally.findings.stopped_at:
             return
         try:
-            new = self._apply(state, run)
+            outcomes = self._apply(state, run)
         except MachineError as error:
             if error.__cause__ is None or _lacks_memory(error):
                 raise
-            self._tally.findings.stopped_index = run.first_index
-            self._tally.add(run.first_index, self._calls.crash(_command_in(run), old, error.__cause__))
+            self._tally.findings.stopped_at = [*range(run.first_index, run.last_index + 1)]
+            commands = [_command_in(run.kind, each) for each in run.commands]
+            self._tally.add(run.first_index, self._calls.crash(commands, error.__cause__))
             return
-        for change in self._calls.changes(_command_in(run), old, new) if new != old else ():
-            self._tally.add(run.first_index, change)
+        for index, (data, old, new) in enumerate(zip(run.commands, expected, outcomes, strict=True), run.first_index):
+            for change in self._calls.changes(_command_in(run.kind, data), old, new) if new != old else ():
+                self._tally.add(index, change)
 
     def _digest(self, state: TrackedState) -> DigestReport:
         self._begin("it computed a digest")
-        if self._tally.findings.stopped_index:
+        if self._tally.findings.stopped_at:
             return DigestReport(0, "", 0)
         digester = Digester(state, None)
         method = OF_SNAPSHOT if digester.machine is None else digester.method
@@ -154,7 +166,7 @@ class _RehearsalChild(child.ReplayChild):
 
     def _report(self, state: TrackedState) -> None:
         findings, switching = self._tally.finish(self._calls.counts()), state.extras.switching
-        if switching is not None and switching.is_old and not findings.stopped_index:
+        if switching is not None and switching.is_old and not findings.stopped_at:
             self._begin("it migrated the state")
             started_s = time.monotonic()
             findings.migration_problem = state.run(self._calls.migrate)
@@ -174,11 +186,22 @@ def _lacks_memory(error: BaseException) -> bool:
     return any(isinstance(each, MemoryError) for each in chain_of(error))
 
 
-def _command_in(run: EntryRun) -> bytes:
-    """Return the state machine's command in a run of one entry; empty if the entry has none."""
-    if run.kind is EntryKind.SESSION:
-        return getattr(decode_entry(run.commands[0]), "command", b"")
-    return run.commands[0] if run.kind is EntryKind.COMMAND else b""
+def _require_local(code: Code) -> None:
+    """Fail if this directory has the release, but Python has imported a different copy, such as an installed one."""
+    for module in code.files:
+        for path in (Path(folder, module.relative_path).absolute() for folder in (".", "src")):
+            if path.is_file() and path.read_bytes() != module.data:
+                raise ChildFailed(
+                    f"Python imports {module.path}, and not {path}; install the release, or put its directory first in "
+                    "PYTHONPATH"
+                )
+
+
+def _command_in(kind: EntryKind, entry: bytes) -> bytes:
+    """Return the state machine's command in a log entry; empty if the entry has none."""
+    if kind is EntryKind.SESSION:
+        return getattr(decode_entry(entry), "command", b"")
+    return entry if kind is EntryKind.COMMAND else b""
 
 
 class _Plugin:
@@ -207,11 +230,13 @@ class _Plugin:
             if (again := _encoded(before)) != new[0] and not (sorted(again) == sorted(new[0]) and before == after):
                 yield Change("apply", "", "", lambda: self._texts(command, repr(before), repr(after)))
 
-    def crash(self, command: bytes, old: Outcome, error: BaseException) -> Change:
-        self._count += bool(command)
-        name, before = type(error).__name__, "" if old[0] is None else repr(self._decoded(old[0]))
-        texts = self._texts(command, before, f"{name}: {error}")
-        return Change("apply" if command else "advance", name, origin_of(error)[1] or "an unknown line", lambda: texts)
+    def crash(self, commands: list[bytes], error: BaseException) -> Change:
+        self._count += sum(map(bool, commands))
+        name, text = type(error).__name__, f"{type(error).__name__}: {error}"
+        for command in reversed(commands):
+            call, text = self._texts(command, text)
+        place = os.path.basename(origin_of(error)[1]) or "an unknown line"
+        return Change("apply" if call else "advance", name, place, lambda: (call, "", text))
 
     def _decoded(self, data: bytes) -> object:
         try:

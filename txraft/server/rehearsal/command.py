@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 import threading
 import time
@@ -57,17 +56,14 @@ def run(options: argparse.Namespace) -> int:
     from txraft.server.rehearsal.rehearsing import rehearse
 
     screen, started_s = Screen(sys.stdout, sys.stderr, options.json), time.monotonic()
-    config = _read_config(path := options.config or default_file())
-    directories = [os.path.dirname(os.path.abspath(path))] if path else []
+    config = _read_config(options.config or default_file())
     become_owner(config.data_dir, config.core_map_file)
     if not os.access(os.getcwd(), os.R_OK | os.X_OK):
         # Otherwise the search for the new code could end at the old code.
         raise TxraftError(
             f"the owner of {config.data_dir} can't read {os.getcwd()}; run this in a directory that it can"
         )
-    # Like Ctrl-C, so that the temporary copies of the data are deleted.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    release = Release(config.state_machine, directories, config.machine_options)
+    release = Release(config.state_machine, config.machine_options)
     try:
         with _progress(screen) as show:
             report = rehearse(config, release, options.since, show)
@@ -123,18 +119,18 @@ def _lines(report: Report, since: str) -> Iterator[str]:
         start = time.strftime("%H:%M" if when[:3] == time.localtime()[:3] else "%Y-%m-%d %H:%M", when)
         count = f"{report.commands:,} command{'s' * (report.commands > 1)}"
         yield f"Replayed {count} since {start}, in {report.seconds:.0f} s."
-    if report.changed_index:
-        yield f"Commands before entry {report.changed_index:,} are left out: the code or the schema changed there."
+    if report.is_cut:
+        yield f"Commands before entry {report.first_index:,} are left out: the code or the schema changed there."
     elif report.is_history_short:
         yield f"--since {since} is before this server's history, so the replay starts at entry {report.first_index:,}."
-    if report.is_active_source:
-        yield f"The source in {report.source} is the active code. For a new release, run this in that code's directory."
+    if report.is_active_source and not (report.differences or report.differing_parts):
+        yield f"{report.source} and its imports equal the active code. If they shouldn't, check the directory."
     if report.version:
         yield f"Version {report.version} was activated before the first command."
     yield from map(_sentence, report.differences)
     if report.differing_parts:
         yield f"The state differs in: {', '.join(report.differing_parts)}"
-    elif report.differing_parts is None and not (report.failure or report.stopped_index):
+    elif report.differing_parts is None and not (report.failure or report.stopped_at):
         yield "The states weren't compared, because equal states have different snapshots; see docs/plugin-digests.md."
     if report.migration_s is not None and not report.migration_problem:
         yield f"The migration of the newest state took {report.migration_s:.1f} s."
@@ -146,6 +142,7 @@ def _lines(report: Report, since: str) -> Iterator[str]:
 def _sentence(each: Difference) -> str:
     what = f"now raise {each.raised}" if each.raised else "return another result"
     what += f", at {each.bug_at}" if each.bug_at else ""
+    what += ", but only after the two codes have refused different calls" if each.bug_at and not each.is_bug else ""
     share = f"{each.count:,} of {each.calls:,}" if each.calls else f"{each.count:,}"
     example = f": {each.call} -> {each.new}{each.old and ' instead of '}{each.old}" if each.call else ""
     return f"{each.method}: {share} calls {what}. The first is entry {each.first_index:,}{example}"
@@ -159,17 +156,16 @@ def _verdict(report: Report, wants_same: bool) -> tuple[bool, str]:
         return False, f"The new code fails: {report.failure}"
     if report.migration_problem:
         return False, f"The migration would fail: {report.migration_problem}"
-    if report.stopped_index:
-        return (
-            False,
-            f"The new code would stop a server at entry {report.stopped_index:,}, so the rehearsal ends there.",
-        )
-    if any(each.bug_at for each in report.differences):
+    if batch := report.stopped_at:
+        place = f"in the batch of entries {batch[0]:,} to {batch[-1]:,}" if batch[1:] else f"at entry {batch[0]:,}"
+        return False, f"The new code would stop a server {place}, so the rehearsal ends there."
+    if any(each.is_bug for each in report.differences):
         return False, "The new code raises what looks like a bug. If it's a deliberate refusal, write it with `raise`."
     if not (report.commands or report.differences):
-        return False, "There is no command to replay, so the new code wasn't tested. Try an earlier --since, or later."
+        advice = "Try again after some commands" if report.is_cut else "Try an earlier --since"
+        return False, f"There is no command to replay, so the new code wasn't tested. {advice}."
     if not (report.differences or report.differing_parts):
         return True, "No difference was found."
     if wants_same:
         return False, "The new code behaves differently, which --same doesn't allow."
-    return True, "The new code behaves differently, but raises nothing that looks like a bug."
+    return True, "The new code behaves differently, but no bug was found."

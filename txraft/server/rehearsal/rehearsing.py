@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import functools
 import os
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from typing import Any
 
@@ -50,7 +52,8 @@ class Report(Findings):
     """
     The result of a rehearsal, whose window is from `first_index` to `last_index`, and starts at the time `since_ms`.
 
-    :ivar is_history_short: whether the server's history starts after `--since`. For `changed_index`, see `Window`.
+    :ivar is_history_short: whether the server's history starts after `--since`.
+    :ivar is_cut: whether a deployment or a schema change keeps requested commands out of the window.
     :ivar verified_index: the last entry at which the active code's replay has repeated a recorded digest; or 0.
     :ivar untrusted: how that replay differs from a recorded digest; empty if it doesn't.
     :ivar differing_parts: the parts of the state that differ; None if the states couldn't be compared.
@@ -61,7 +64,7 @@ class Report(Findings):
     last_index: int = 0
     since_ms: int = 0
     is_history_short: bool = False
-    changed_index: int = 0
+    is_cut: bool = False
     verified_index: int = 0
     untrusted: str = ""
     differing_parts: list[str] | None = None
@@ -80,7 +83,7 @@ def rehearse(config: Config, release: Release, since: RecoveryTarget, show: Call
         raise TxraftError(_NO_CODE)
     is_typed = not archives.read(copies[0].path)[0].is_plugin
     for attempts_left in reversed(range(ATTEMPTS)):
-        with tempfile.TemporaryDirectory(prefix="txraft-rehearsal-") as scratch:
+        with _scratch() as scratch:
             try:
                 rehearsal = _Rehearsal(config, since, is_typed, scratch, show)
             except StorageError:
@@ -90,6 +93,15 @@ def rehearse(config: Config, release: Release, since: RecoveryTarget, show: Call
                 raise
             return rehearsal.run(release)
     raise AssertionError("the last attempt returns or raises")
+
+
+@contextmanager
+def _scratch() -> Iterator[str]:
+    """Provide a temporary directory. It has copies of the data, so a watcher deletes it even after `kill -9`."""
+    with tempfile.TemporaryDirectory(prefix="txraft-rehearsal-") as path:
+        command = [sys.executable, "-ISc", "import shutil, sys; sys.stdin.read(); shutil.rmtree(sys.argv[1], True)"]
+        with subprocess.Popen([*command, path], stdin=subprocess.PIPE, start_new_session=True):
+            yield path
 
 
 class _Rehearsal:
@@ -107,70 +119,106 @@ class _Rehearsal:
         self._role = Role(available_bytes() // 4)
         if self._role.max_memory_bytes < resident_bytes() + (0 if is_typed else window.start.size):
             raise Skipped(f"the rehearsal can't run here: {NO_MEMORY}")
-        request = msgspec.structs.replace(window.request, index=window.first_index, code=None)
         silence_s = max(MIN_SILENCE_S, config.snapshot_child_timeout / 1000)
-        self._task = Task(request, archive.paths, None, needed_bytes, silence_s, fsync=False)
+        self._task = Task(window.request, archive.paths, None, needed_bytes, silence_s, fsync=False)
         self._children = ChildReplays(
             archive, self._task, scratch, functools.partial(_show, show, window), functools.partial(_Child, self._role)
         )
-        self._report = _report_on(window, since, next(archive.runs(request.head, window.first_index), None))
+        self._archive, self._since = archive, since
+        # A plugin's bug may need a batch. A typed class gets one call at a time anyway.
+        self._batch_size = 1 if is_typed else channel.STEP
+        self._starts = [self._state_before(window.active_index)]
+        if max(window.first_index, window.call_index) < window.active_index:
+            with suppress(TxraftError):
+                self._starts.insert(0, self._state_before(window.first_index))
+
+    def _state_before(self, index: int) -> Replayer:
+        """Return a replayer that has written the state before an entry to a file, with the code that was active."""
+        request = msgspec.structs.replace(self._window.request, index=index, code=None)
         try:
-            plan = ReplayPlan(archive, request, lambda index: None)
+            plan = ReplayPlan(self._archive, request, lambda index: None)
         except Refused as error:
             raise StorageError(f"this server's log can't be replayed: {error}") from None
         # The digests within the window verify this part of the replay, too.
         plan.checkpoints = []
-        self._replayer: Replayer = self._children.replayer(plan)
+        replayer = self._children.replayer(plan)
+        replayer.scratch = tempfile.mkdtemp(dir=self._scratch)
         with _active_code():
-            self._replayer.run()
+            replayer.run()
+        return replayer
 
     def run(self, release: Release) -> Report:
-        window, replayer, report = self._window, self._replayer, self._report
-        code = window.ranges[-1].code or NO_CODE
-        os.mkdir(directory := os.path.join(self._scratch, "release"), 0o700)
+        compare = functools.partial(self._compare, release, last_index=self._window.index - 1)
+        starts, report = self._starts, None
+        if len(starts) > 1:
+            # Neither code has to support the snapshots and commands of earlier code.
+            with suppress(TxraftError):
+                report = compare(starts, self._batch_size)
+        if report is None or report.failure:
+            report = compare(starts := starts[-1:], self._batch_size)
+        if len(report.stopped_at) > 1:
+            # Find the command that raises, unless only a batch does.
+            report = alone if (alone := compare(starts, 1)).stopped_at else report
+        for each in report.differences:
+            if each.retry_index and not any(it.is_bug for it in report.differences):
+                again = self._compare(release, [self._state_before(each.retry_index)], 1, each.retry_index)
+                each.is_bug = any(it.is_bug and it.bug_at == each.bug_at for it in again.differences)
+        return report
+
+    def _compare(self, release: Release, starts: list[Replayer], batch_size: int, last_index: int) -> Report:
+        """Run both codes from each of these states up to the next one, and from the last one up to `last_index`."""
+        window, report = self._window, self._empty_report(starts[0].plan.index)
+        code, role = window.ranges[-1].code or NO_CODE, Role(self._role.max_memory_bytes, batch_size)
+        stops = [*(it.plan.index for it in starts[1:]), last_index + 1]
+        checkpoints = [it for it in window.checkpoints if it.at.index >= window.active_index]
         with _active_code():
-            if not (old := self._children.replicas(code, None)):
+            if not (found := self._children.replicas(code, None)):
                 raise ChildFailed(f"this server has no source archive of code {code.fingerprint}")
-            role = Role(self._role.max_memory_bytes, release, frozenset(archives.source_lines(old[0].archive_path)))
-            new = _Child(role, self._task, code, "", directory)
-            with closing(_Pair(old[0], new, os.path.join(self._scratch, BACKUP))) as pair:
+            old = _Child(role, self._task, code, found[0].archive_path, self._scratch)
+            old_lines = frozenset(archives.source_lines(old.archive_path))
+            role = msgspec.structs.replace(role, release=release, old_lines=old_lines)
+            with closing(_Pair(old, _Child(role, self._task, code, "", starts[0].scratch))) as pair:
                 try:
-                    replayer.resume(pair, [it for it in window.checkpoints if it.at.index >= window.first_index])
-                    self._children.report_progress("comparing the states", report.last_index)
+                    for start, stop in zip(starts, stops, strict=True):
+                        pair.snapshot_path = os.path.join(start.scratch, BACKUP)
+                        start.resume(pair, stop - 1, checkpoints)
+                        self._children.report_progress("comparing", stop - 1)
+                        pair.digest()
                     report.differing_parts = pair.compare_states(self._transfer)
-                    self._children.report_progress("trying migrations", report.last_index)
                     report = msgspec.structs.replace(report, **msgspec.structs.asdict(pair.findings()))
                 except _ReleaseFailed as error:
                     report.failure = str(error)
-        report.verified_index, report.untrusted = replayer.verified_index, replayer.problem
+        report.verified_index, report.untrusted = starts[-1].verified_index, starts[-1].problem
         return report
+
+    def _empty_report(self, first_index: int) -> Report:
+        window, start = self._window, self._window.start
+        first = next(self._archive.runs(window.request.head, first_index), None)
+        return Report(
+            first_index=first_index,
+            last_index=window.index - 1,
+            since_ms=first.time_ms if first else 0,
+            is_history_short=start.index > 0 and not is_before(self._since, start.index, start.time_ms),
+            is_cut=window.call_index < first_index,
+        )
 
     def _transfer(self, source: ChildReplica, target: ChildReplica) -> None:
         path = os.path.join(self._scratch, "newest")
         with closing(self._children.create(path, self._window.meta)) as writer:
             source.save(writer)
             writer.finish()
-        with closing(self._replayer.archive.open([path])) as reader, _release():
+        with closing(self._archive.open([path])) as reader, _release():
             target.restore(reader)
 
 
 def _show(show: Callable[[str], None], window: Window, step: str, index: int) -> None:
     first, last = window.first_index, window.index - 1
-    if index < first:
+    if index < first - 1:
         show(f"computing the state before entry {first:,}, at entry {index:,}")
+    elif index < last:
+        show(f"replaying, {index + 1 - first:,} of {last + 1 - first:,} entries")
     else:
-        show(f"{step}, {index + 1 - first:,} of {last + 1 - first:,} entries")
-
-
-def _report_on(window: Window, since: RecoveryTarget, first: EntryRun | None) -> Report:
-    start = window.start
-    return Report(
-        first_index=window.first_index,
-        last_index=window.index - 1,
-        since_ms=first.time_ms if first else 0,
-        is_history_short=start.index > 0 and not is_before(since, start.index, start.time_ms),
-        changed_index=window.changed_index,
-    )
+        show("comparing the states, and trying migrations")
 
 
 @contextmanager
@@ -220,11 +268,13 @@ class _Child(ChildReplica):
 class _Pair:
     """A `Replica` of the active code, which also passes each instruction to the new code's child."""
 
-    def __init__(self, old: ChildReplica, new: ChildReplica, snapshot_path: str) -> None:
-        self._old, self._new, self._path, self._parts = old, new, snapshot_path, set[str]()
+    def __init__(self, old: ChildReplica, new: ChildReplica) -> None:
+        self._old, self._new, self._parts = old, new, set[str]()
+        self.snapshot_path = ""
+        """The file that the reader of the next `restore` reads."""
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
-        with closing(SnapshotFileReader(ReadOnlyFiles(), self._path)) as second, _release():
+        with closing(SnapshotFileReader(ReadOnlyFiles(), self.snapshot_path)) as second, _release():
             self._new.restore(second)
         self._old.restore(reader)
 
@@ -245,8 +295,7 @@ class _Pair:
         return old
 
     def compare_states(self, transfer: Callable[[ChildReplica, ChildReplica], None]) -> list[str] | None:
-        """Return the parts of the state that have differed at any digest, or None if that can't be told."""
-        self.digest()
+        """Return the parts of the state that have differed at any `digest`, or None if that can't be told."""
         old, new = self._digests
         if not new.method:
             return None

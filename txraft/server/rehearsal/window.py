@@ -29,23 +29,23 @@ class Window(ReplayPlan):
     """
     Reads the log from a snapshot to its end, and finds the entries to compare.
 
-    The window starts after the last change of the code, the version or the SQL schema. A release is written for the
-    present ones, so it may rightly treat an earlier call differently.
+    The window starts after the last change of the version or the SQL schema, since a release needs the present ones.
 
     :ivar first_index: the window's first entry. It is after the log's end if the window is empty.
-    :ivar changed_index: the entry of that change if it keeps requested commands out of the window, else 0.
+    :ivar active_index: the window's first entry after the last deployment. Digests before it are of earlier code.
+    :ivar call_index: the first call from `since` on, which may be before the window.
     """
 
     def __init__(
         self, archive: LogArchive, request: RestoreRequest, start: ArchivedFile, since: RecoveryTarget, is_typed: bool
     ) -> None:
         self.request, self._since, self._is_typed = request, since, is_typed
-        self._since_index = self._call_index = request.head[0] + 1
+        self._since_index = self.call_index = request.head[0] + 1
         self._fit_index = 1
         super().__init__(archive, request, lambda index: None, start)
-        changed_index = max(self._fit_index, self.ranges[-1].first_index if len(self.ranges) > 1 else 0)
-        self.first_index = min(max(self._since_index, changed_index + 1), self.index)
-        self.changed_index = changed_index if self._call_index < changed_index else 0
+        self.first_index = min(max(self._since_index, self._fit_index + 1), self.index)
+        deployed_index = self.ranges[-1].first_index if len(self.ranges) > 1 else 0
+        self.active_index = min(max(self.first_index, deployed_index + 1), self.index)
 
     def _record_run(self, run: EntryRun) -> None:
         super()._record_run(run)
@@ -56,7 +56,7 @@ class Window(ReplayPlan):
         if not is_before(self._since, run.last_index, run.time_ms):
             self._since_index = min(self._since_index, max(run.first_index, self._since.index or 0))
             if is_call:
-                self._call_index = min(self._call_index, run.first_index)
+                self.call_index = min(self.call_index, max(run.first_index, self._since_index))
 
 
 def is_before(since: RecoveryTarget, index: int, time_ms: int | None) -> bool:
