@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.client_bank import Bank
+from tests.support.feeds import Change, Leases
 from tests.support.lone_parts import seconds
 from txraft import Machine, migration
 from txraft.admin.cli.recover import carry_out, disk_state_of, plan_recovery
@@ -229,6 +230,26 @@ def test_a_part_that_a_migration_adds_after_the_recovery_begins_at_the_floor_too
     new.crash("s1")
     new.start("s1")
     assert call(new, Migrated.more.renew, "a", token) is True
+
+
+@pytest.mark.full
+def test_the_events_of_a_migration_after_the_recovery_do_not_get_lost_numbers() -> None:
+    class Announcing(Leases):
+        version = 3
+
+        @migration
+        def from_version_2(self, old: Leases) -> None:
+            self.changes.append(Change("migrated"))
+
+    Announcing.__name__ = "Leases"
+    old = cluster_of(Leases, size=1)
+    old.start()
+    call(old, Leases.own, "ann")
+    new = recovered(old, machine=Announcing)
+    new.start("s1")
+    assert new.run_until(lambda: new.servers["s1"].machine.version_in_force == 3, 10)
+    [(number, change)] = new.servers["s1"].machine.machine.changes.read(0)
+    assert (number > 1000 * NOW_MS, change) == (True, Change("migrated"))
 
 
 @pytest.mark.gate

@@ -23,7 +23,7 @@ from txraft.typed.calls.narrowing import METHODS
 from txraft.typed.json.json_forms import holds_secret
 from txraft.typed.json.json_models import parser_of
 from txraft.typed.json.json_values import dumps, printable, readable
-from txraft.typed.model.parts import LEADER, Part, full_name, layout_of
+from txraft.typed.model.parts import FEED_QUERY, LEADER, Part, full_name, layout_of
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
@@ -31,8 +31,6 @@ from txraft.typed.versions.schemas import ActiveVersion
 
 INTERNAL = "_txraft_"
 """The prefix of the methods that only txraft's own clients call. They may change in any release, so they are hidden."""
-_FEED = "_txraft_page"
-"""The method by which a `Feed` is recognized, without importing its class."""
 
 
 class UnknownMethod(Exception):
@@ -181,7 +179,7 @@ def _describe(replica: TypedStateMachine) -> MachineInfo:
                 method = _method(part, name, active[name].parameters if active else None, mark)
                 methods[part.full(name)] = attrs.evolve(method, modules=replica.user_modules)
     classes = {path: part.machine.__name__ for path, part in parts.items() if path}
-    feeds = {path: part.attributes["_events"].__args__[0] for path, part in parts.items() if _FEED in part.methods}
+    feeds = {path: part.attributes["_events"].__args__[0] for path, part in parts.items() if FEED_QUERY in part.methods}
     root = class_of(kind)
     return MachineInfo(root.__name__, own_doc(root), replica.version_in_force, methods, classes, feeds)
 

@@ -34,6 +34,8 @@ Method = Callable[..., Any]
 
 LEADER = "leader:"
 """The prefix for the name of a command that only the leader appends. See `on_leader`."""
+FEED_QUERY = "_txraft_page"
+"""The query by which a `txraft.parts.Feed` is recognized, without importing its class."""
 
 WRAPS = (
     "give each method its own `__name__`, as @functools.wraps does in a decorator. If the cluster has data, see "

@@ -22,13 +22,11 @@ import msgspec
 
 from txraft.typed.calls.prefixes import FLOOR
 from txraft.typed.model.machine import Machine, extends_builtin_part
-from txraft.typed.model.parts import full_name
+from txraft.typed.model.parts import FEED_QUERY, full_name
 from txraft.typed.versions.schemas import Schema
 
 MAX_FLOOR = 2**53 - 2**50
 """The maximum floor, since JavaScript and Lua are exact only up to 2**53. The clock reaches it after the year 2219."""
-_FEED = "_txraft_page"
-"""The query that identifies a `txraft.parts.Feed`."""
 
 
 class Floor(msgspec.Struct, frozen=True, array_like=True):
@@ -51,7 +49,9 @@ class Floor(msgspec.Struct, frozen=True, array_like=True):
 
     def with_feeds(self, schemas: Mapping[str, Schema], state: Mapping[str, Any]) -> Floor:
         """Return the lower bounds after a migration that replaces this state."""
-        last = {path: state[full_name(path, "_last")] for path in sorted(schemas) if _FEED in schemas[path].methods}
+        last = {
+            path: state[full_name(path, "_last")] for path in sorted(schemas) if FEED_QUERY in schemas[path].methods
+        }
         return Floor(self.cluster_id, self.value, self.feeds | last)
 
     def raise_counters(self, parts: Mapping[str, Any], only_feeds: bool = False) -> None:
@@ -62,7 +62,7 @@ class Floor(msgspec.Struct, frozen=True, array_like=True):
         restore lost.
         """
         for path, part in parts.items():
-            if is_feed := hasattr(part, _FEED):
+            if is_feed := hasattr(part, FEED_QUERY):
                 part._txraft_continue_after(self.feeds.get(path, 0))
             if self.value and _has_counters(type(part)) and (is_feed or not only_feeds):
                 part._raise_counters(self.value)
