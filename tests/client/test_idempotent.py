@@ -328,6 +328,34 @@ def test_a_new_key_is_refused_at_the_limit_until_one_expires():
     assert site.call(idempotent(Wallet.pay, "b"), 1).number == 2
 
 
+def test_a_batch_at_the_byte_limit_gets_stored_answers_and_the_space_of_expired_keys():
+    site = Site(max_idempotency_bytes=1000, idempotency_age=5000)
+    client = site.network.client(10, Wallet, servers="s1:1")
+    site.call(idempotent(Wallet.report, "a"), 1000, client=client)
+
+    def batch():
+        methods = [idempotent(Wallet.report, "a"), idempotent(Wallet.report, "b"), Wallet.report]
+        calls = [site.begin(each, 1000, client=client) for each in methods]
+        assert site.cluster.run_until(lambda: all(calls), 5)
+        return [type(outcome) for [outcome] in calls], site.call(Wallet.count)
+
+    assert batch() == ([bytes, TooManyKeys, bytes], 2)
+    site.cluster.run(5)
+    assert batch() == ([bytes, bytes, bytes], 5)
+
+
+def test_concurrent_keyed_calls_are_answered_together(monkeypatch):
+    site, sent = Site(), []
+    client = site.network.client(10, Wallet, servers="s1:1")
+    site.call(Wallet.add_up, [], client=client)
+    [connection] = site.network.factories["s1"].connections
+    monkeypatch.setattr(connection, "send", sent.append)
+    body = encode_call(Wallet.pay, (1,), {})
+    connection.dataReceived(b"".join(encode(Keyed(n, body, Key(b"%d" % n, bytes(16), bytes(16)))) for n in range(50)))
+    assert site.cluster.run_until(lambda: site.cluster.servers["s1"].machine.machine.runs == 50 and bool(sent), 5)
+    assert len(sent) <= 2  # The other message is `Costs`.
+
+
 def test_each_user_has_its_own_keys_and_needs_the_right_to_write():
     site, pay = Site(), idempotent(Wallet.pay, "k")
     for name in "ann", "bob":
