@@ -18,9 +18,9 @@ import pytest
 from tests.support.feeds import Bare, Change, Converted, Dropped, Leases, Renamed, Returned
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
-from txraft.core.levels import CURRENT
+from txraft.core.levels import CURRENT, Level
 from txraft.errors import EventsLost
-from txraft.parts import Feed
+from txraft.parts import Database, Feed
 from txraft.parts.feed.events import EventType
 from txraft.testing import InMemory
 from txraft.typed.state_machine import TypedStateMachine
@@ -78,6 +78,20 @@ def test_a_failed_command_leaves_no_event_and_no_gap_and_drops_nothing(count: in
         log.call(Leases.limit, 1, True)
     assert log.replica.exact_digest(lambda _: None) == before
     assert log.call(Leases.add, names=["a", "b"]) == [count + 1, count + 2]
+
+
+@pytest.mark.gate
+def test_before_commands_are_transactions_an_event_stays_exactly_if_the_other_changes_do() -> None:
+    class Stored(Leases):
+        db: Database = Database("CREATE TABLE t (a)")
+
+    for machine, expected in (Leases, [3, 4, 5, 6, 7]), (Stored, [1, 2, 3, 4, 5]):
+        log = Log.of_level(Level.V0_15, machine)
+        log.call(machine.add, names=[*"abcde"])
+        with pytest.raises(KeyError):
+            log.call(machine.add, names=[*"fg"], fails=True)
+        assert log.ask(machine.changes.read, expected[0] - 1)[0][1] == Change("abc"[expected[0] - 1])
+        assert numbers(log, expected[0] - 1) == expected
 
 
 def test_an_event_does_not_change_with_the_state_that_it_referred_to() -> None:
