@@ -498,6 +498,8 @@ def test_a_plugin_without_digests_is_compared_by_its_snapshots(tmp_path, stack):
     plain = edited(plain, "def digest", "def unused", "digest_method", "unused_method")
     server = lease_server(tmp_path, stack, plain)
     rehearse(server, edited(plain, "dumps(self.leases)", "dumps(self.leases, indent=1)"), "--same", status=0)
+    # The state is also compared at the end of the commands of earlier code.
+    redeploy(server, edited(plain, "address", "given"))
     source = edited(plain, "{host: address}", "{host.upper(): address}")
     assert report(server, source, "--same", status=1)["differing_parts"] == ["snapshot"]
 

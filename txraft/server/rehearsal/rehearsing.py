@@ -87,7 +87,7 @@ def rehearse(config: Config, release: Release, since: RecoveryTarget, show: Call
             try:
                 rehearsal = _Rehearsal(config, since, is_typed, scratch, show)
             except StorageError:
-                # The server may just have deleted a snapshot or a segment. From here on, only copies are read.
+                # The server may just have deleted a snapshot or a segment. From here on, the log is a copy.
                 if attempts_left:
                     continue
                 raise
@@ -151,7 +151,7 @@ class _Rehearsal:
         compare = functools.partial(self._compare, release, last_index=self._window.index - 1)
         starts, report = self._starts, None
         if len(starts) > 1:
-            # Neither code has to support the snapshots and commands of earlier code.
+            # If either code fails on the snapshot of earlier code, start after the deployment instead.
             with suppress(TxraftError):
                 report = compare(starts, self._batch_size)
         if report is None or report.failure:
@@ -169,7 +169,7 @@ class _Rehearsal:
         """Run both codes from each of these states up to the next one, and from the last one up to `last_index`."""
         window, report = self._window, self._empty_report(starts[0].plan.index)
         code, role = window.ranges[-1].code or NO_CODE, Role(self._role.max_memory_bytes, batch_size)
-        stops = [*(it.plan.index for it in starts[1:]), last_index + 1]
+        stops, parts = [*(it.plan.index for it in starts[1:]), last_index + 1], []
         checkpoints = [it for it in window.checkpoints if it.at.index >= window.active_index]
         with _active_code():
             if not (found := self._children.replicas(code, None)):
@@ -183,8 +183,9 @@ class _Rehearsal:
                         pair.snapshot_path = os.path.join(start.scratch, BACKUP)
                         start.resume(pair, stop - 1, checkpoints)
                         self._children.report_progress("comparing", stop - 1)
-                        pair.digest()
-                    report.differing_parts = pair.compare_states(self._transfer)
+                        parts.append(pair.compare_states(self._transfer))
+                    if any(parts) or None not in parts:
+                        report.differing_parts = sorted({name for each in parts for name in each or ()})
                     report = msgspec.structs.replace(report, **msgspec.structs.asdict(pair.findings()))
                 except _ReleaseFailed as error:
                     report.failure = str(error)
@@ -203,7 +204,7 @@ class _Rehearsal:
         )
 
     def _transfer(self, source: ChildReplica, target: ChildReplica) -> None:
-        path = os.path.join(self._scratch, "newest")
+        path = os.path.join(tempfile.mkdtemp(dir=self._scratch), "newest")
         with closing(self._children.create(path, self._window.meta)) as writer:
             source.save(writer)
             writer.finish()
@@ -295,7 +296,8 @@ class _Pair:
         return old
 
     def compare_states(self, transfer: Callable[[ChildReplica, ChildReplica], None]) -> list[str] | None:
-        """Return the parts of the state that have differed at any `digest`, or None if that can't be told."""
+        """Return the parts of the state that have differed at any digest, or None if that can't be told."""
+        self.digest()
         old, new = self._digests
         if not new.method:
             return None
