@@ -7,7 +7,6 @@ from txraft.client import idempotent
 from txraft.client.driver import result_of
 from txraft.core.levels import CURRENT, Feature
 from txraft.errors import AnswerNotKept, KeyReused
-from txraft.sessions.results import NotKeepable
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.model.numbering import marked
 from txraft.typed.state_machine import TypedStateMachine
@@ -208,7 +207,7 @@ def test_a_second_migration_keeps_the_answers_that_the_first_has_kept_and_no_oth
     replica.switching.run_all()
     assert replica.switching.stamp == 3
     assert replica.switching.repeated(marked(call, 2), 2, b"=\x03") == b"=\x03"
-    with pytest.raises(NotKeepable):
+    with pytest.raises(AnswerNotKept):
         replica.switching.repeated(marked(call, 2), 0, b"=\x02")
     assert replica.switching.repeated(b"\xc1 no call", 0, b"!") == b"!"
 

@@ -393,6 +393,8 @@ def _repeat(
         return results.unpack_result(answer) if entry.user == PLUGIN else answer
     except NotKeepable as why:
         return Failure(AnswerNotKept(f"the command was executed, but {why}"))
+    except AnswerNotKept as error:
+        return Failure(error.with_traceback(None))
 
 
 def _account_record(name: str, generation: int) -> bytes:

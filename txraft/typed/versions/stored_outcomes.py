@@ -16,15 +16,15 @@ import typing
 from collections.abc import Iterator
 from typing import Any
 
-from txraft.sessions.results import NotKeepable
-from txraft.typed.calls.methods import AS_JSON, TAG, error_parts, unwrap
+from txraft.errors import AnswerNotKept
+from txraft.typed.calls.methods import AS_JSON, TAG, error_parts, is_command, unwrap
 from txraft.typed.calls.untyped import LOSSES
 from txraft.typed.model.numbering import are_renumbered
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.meanings import by_name
 from txraft.typed.values.types import describe, reads
-from txraft.typed.versions.schemas import ActiveVersion, is_command, types_of
+from txraft.typed.versions.schemas import ActiveVersion, types_of
 from txraft.util.fields import is_record, names_of
 from txraft.util.signals import result_or
 from txraft.util.written import written_code
@@ -92,12 +92,12 @@ def repeated(machine: Any, active: ActiveVersion, call: bytes, stamp: int, outco
     if outcome is None:
         # The hash of the arguments covers an enum's value, and not its name.
         if stamp < active.marks.get(name, 0) <= active.outcomes.get(LAST, 0):
-            raise NotKeepable(
-                f"a migration has renumbered the types of {name} since, so its arguments can't be compared"
+            raise AnswerNotKept(
+                f"a command with this key was executed before a migration renumbered the types of {name}"
             )
         return None
     if any(stamp < active.outcomes.get(key, 0) for key in _keys_of(name, outcome)):
-        raise NotKeepable("a migration has changed the types in its answer since")
+        raise AnswerNotKept("the command was executed, but a migration has changed the types in its answer since")
     method = layout_of(machine).methods.get(name)
     if tag not in active.calls and outcome[:1] != b"!" and method and classes_in([_result_of(method)]):
         # The caller may have a different class. The refusal lets it compare the types, as for a new call.
