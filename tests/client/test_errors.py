@@ -21,7 +21,7 @@ def assert_survives(error):
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_error_of_txraft_survives_pickle(kind):
     names = [*inspect.signature(kind.__init__).parameters][1:]
-    error = kind(*(f"the {name}" for name in names))
+    error = kind(*("dropped" if name == "reason" else f"the {name}" for name in names))
     error.add_note("a note")
     assert type(assert_survives(error)) is kind
 

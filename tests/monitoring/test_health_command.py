@@ -20,6 +20,7 @@ def silent(now_s):
 
 def verdict(state):
     problems = [{"sentence": "First.", "advice": "Do this."}, {"sentence": "Second\x1b.", "advice": ""}]
+    problems = [each | {"code": "link_down"} for each in problems]
     return 200, {"verdict": {"state": state, "summary": "The summary.", "problems": problems}}
 
 
