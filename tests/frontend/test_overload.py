@@ -18,6 +18,7 @@ from txraft.client.embedded.direct import OwnPort
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.machine_extras import Unfinished
 from txraft.node.requests.admission import BUDGET_US
+from txraft.node.requests.slow_queries import Run
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.wire import VERSION, Hello
 from txraft.util.histogram import Histogram
@@ -504,8 +505,10 @@ def test_a_query_leaves_the_budget_when_it_moves_to_a_child(site, monkeypatch):
     site.post("weigh")
     site.cluster.run(0.5)
     assert (len(waiters), site.admission().load_us) == (32, [0, 0])
+    server.node.slow_queries.delivering = Run(None, bytes, "", 1)
     for waiter in waiters:
-        waiter.callback(msgspec.msgpack.encode([query(encode_call(Mill.count, (0,), {}))]))
+        waiter.callback(msgspec.msgpack.encode(([query(encode_call(Mill.count, (0,), {}))], 0.0)))
+    assert [waiter.result for waiter in waiters] == [None] * 32
 
 
 # -- HTTP
