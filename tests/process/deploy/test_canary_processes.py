@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.support.deployed import OLD, Load, client_of, deploy, stop
+from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.full]
 
@@ -36,13 +37,15 @@ def test_a_rollout_stops_at_a_bug_also_when_it_is_retried_and_can_continue_anywa
     assert 'txraft_problem{code="standby_bug"' in third.get("/metrics")[1]
 
     assert restart(first, OLD, third).returncode == 0
-    load.end()
 
-    # The load has ended, so no further command raises the exception.
     for server in (first, second):
         restart(server, WITH_FEES, third)
+        wait_until(lambda server=server: "The new code has a bug" in server.raftctl("why").stdout, "it has the bug")
+    # Once the load has ended, no further command raises the exception.
+    load.end()
     first.kill()
     first.start()
     problems = json.loads(third.raftctl("health", "--wait", "10m", "--json").stdout)["verdict"]["problems"]
     assert {each["code"] for each in problems} == {"standby_bug"}
+    assert {name for each in problems for name in each["server_ids"]} == {first.server_id, second.server_id}
     assert restart(third, WITH_FEES, first).returncode == 0
