@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from txraft.errors import UnsafeCode
 from txraft.machine_extras import MachineExtras
 from txraft.user_code.ownership import is_framework
+from txraft.util.loading import without_collections
 
 if TYPE_CHECKING:
     from txraft.source_check.ledger import Finding
@@ -28,7 +29,8 @@ def require_safe(machine: object, is_active: Callable[[], bool] = lambda: False,
     :raises UnsafeCode: the message has one line for each finding, followed by the advice.
     """
     try:
-        findings = _findings_in(machine, is_new)
+        with without_collections():
+            findings = _findings_in(machine, is_new)
     except Exception as error:
         # Neither a missing file nor a bug in this check may keep a server from starting.
         return [f"the source of the state machine wasn't checked: {type(error).__name__}: {error}; see {_DOCS}"]

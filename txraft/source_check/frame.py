@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import abc as abstract
 import ast
-import contextlib
 import enum
 import re
 import types
 from collections import OrderedDict, abc
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -68,7 +66,7 @@ _CACHE = ". If that is only a cache, leave it out in __getstate__, and reset it 
 Locals = dict[str, Value]
 
 
-class Mode(enum.Enum):
+class Mode(enum.IntEnum):
     """What kind of code is running."""
 
     COMMAND = enum.auto()
@@ -140,7 +138,6 @@ class Frame(abstract.ABC):
         self.receiver = NOTHING
         self.loops: list[Loop] = []
         self.destination: State | None = None
-        self._changing: set[ast.AST] = set()  # The statements that change the state, including through calls.
 
     @abstract.abstractmethod
     def call(self, callee: Value, call: Arguments, is_repeated: bool = False) -> Value:
@@ -150,15 +147,9 @@ class Frame(abstract.ABC):
         :param is_repeated: don't reuse an earlier result, because the call changes a local object.
         """
 
-    @contextlib.contextmanager
-    def at(self, statement: Any) -> Iterator[None]:
+    def move_to(self, statement: Any) -> None:
         """Make this the current statement."""
-        before, count = (self.statement, self.is_accepted), self.effects.change_count
         self.statement, self.is_accepted = statement, self.module.is_accepted(statement)
-        yield
-        if self.effects.change_count != count and not hasattr(statement, "body"):
-            self._changing.add(statement)
-        self.statement, self.is_accepted = before
 
     @property
     def site(self) -> Site:
@@ -378,7 +369,8 @@ class Frame(abstract.ABC):
             return Value(self.origin(Cause.ENVIRONMENT, value.name))
         if self.run.reads is not None and value.place and not LOGS(ast.unparse(self.statement)):
             self.run.reads.update(each for each in value.labels if type(each) in (State, Variable))
-        return value._replace(labels=value.labels - {value.place}) if value.place in self.run.overwritten else value
+        is_overwritten = type(value.place) is Variable and value.place in self.run.overwritten
+        return value._replace(labels=value.labels - {value.place}) if is_overwritten else value
 
     def item(self, owner: Value, key: object = None) -> Value:
         """Return the item of a container for a constant key, or any of its items."""

@@ -120,14 +120,14 @@ def member_of(kind: Any, name: str, after: type | None = None) -> tuple[Any, Any
     """Return the class that defines a member, and the member. With `after`, search as `super` does."""
     bases = kind.__mro__
     for base in bases[bases.index(after) + 1 :] if after in bases else bases:
-        if name in vars(base):
-            return base, vars(base)[name]
+        if name in base.__dict__:
+            return base, base.__dict__[name]
     return None, UNKNOWN
 
 
 def slotted_cache(kind: Any, name: str) -> Any:
     """Return the function of a cached property that attrs has moved into the `__getattr__` of a class with slots."""
-    for base in kind.__mro__:
+    for base in kind.__mro__ if hasattr(kind, "__getattr__") else ():
         if type(getter := vars(base).get("__getattr__")) is types.FunctionType:
             for default in getter.__defaults__ or ():
                 if type(default) is dict and name in default:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import ast
 import enum
 import functools
-import inspect
 import re
 import types
 from collections import abc
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from txraft.source_check.source import Function, Project
 from txraft.source_check.values import ITEM, KEY, MUTABLE, SHAPE, Arguments, Flaw, Value
+from txraft.util.decorators import static_attribute
 from txraft.util.fields import fields_of, is_record, post_init_of
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ def is_saved(project: Project, kind: type, name: str) -> bool:
 
 
 def _method_of(project: Project, kind: type, name: str) -> Function | None:
-    member = inspect.getattr_static(kind, name, None)
+    member = static_attribute(kind, name)
     return project.function(member) if type(member) is types.FunctionType else None
 
 

@@ -12,9 +12,10 @@ import types
 import typing
 from collections import Counter, abc, defaultdict, deque
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import attrs
+import msgspec
 
 from txraft.source_check.source import Function, Site
 
@@ -128,7 +129,7 @@ _MAX_SAMPLES = 100
 _SCALARS = bool, int, float, str, bytes, types.NoneType
 
 
-class Value(NamedTuple):
+class Value(msgspec.Struct, frozen=True):
     """
     What is known about the value of an expression.
 
@@ -150,10 +151,13 @@ class Value(NamedTuple):
     truth: bool | None = None
     flaw: Flaw | None = None
 
+    _replace = cast(Any, msgspec.Struct).__replace__
+
     @property
     def type(self) -> Any:
         """The class of the value, ignoring None. None if it is unknown."""
-        return _resolved(self.kind)[0]
+        kind = self.kind
+        return kind if kind is None or type(kind) is type else _resolved(kind)[0]
 
     def is_a(self, *classes: Any) -> bool:
         return (found := self.type) is not None and issubclass(found, classes)
@@ -176,10 +180,10 @@ class Value(NamedTuple):
         """Return the labels of the value and of everything in it."""
         if not self.fields or not depth or isinstance(self.place, State):
             return self.own_labels
-        return self.labels.union(*(each.all_labels(depth - 1) for each in self.fields.values()))
+        return self.labels.union(*[each.all_labels(depth - 1) for each in self.fields.values()])
 
     def plus(self, labels: Iterable[Any]) -> Value:
-        return self if not labels or self.labels.issuperset(labels) else Value(self.labels.union(labels), *self[1:])
+        return self if not labels or self.labels.issuperset(labels) else self._replace(labels=self.labels.union(labels))
 
     def mapped(self, convert: Callable[[Labels], Iterable[Any]], depth: int = _MAX_DEPTH) -> Value:
         """Return a deep copy with converted labels."""
@@ -264,12 +268,12 @@ def is_sorted(value: Value) -> bool:
 
 
 def labels_of(values: Iterable[Value]) -> Labels:
-    return NO_LABELS.union(*(each.all_labels() for each in values))
+    return NO_LABELS.union(*[each.all_labels() for each in values])
 
 
 def origins(labels: Labels, *causes: Cause) -> Labels:
     """Return the labels that have one of these causes."""
-    return frozenset(each for each in labels if type(each) is Origin and each.cause in causes)
+    return labels and frozenset([each for each in labels if type(each) is Origin and each.cause in causes])
 
 
 def without(labels: Labels, *causes: Cause) -> Labels:
@@ -278,12 +282,15 @@ def without(labels: Labels, *causes: Cause) -> Labels:
 
 def recast(labels: Labels, cause: Cause) -> Labels:
     """Return these origins with a different cause."""
-    return frozenset(attrs.evolve(each, cause=cause) for each in labels)
+    return labels and frozenset(attrs.evolve(each, cause=cause) for each in labels)
 
 
 def merge(values: Iterable[Value], depth: int = 3) -> Value:
     """Return a value that may be any of these."""
-    return functools.reduce(functools.partial(_merge, depth=depth), [*values] or [NOTHING])
+    merged = None
+    for each in values:
+        merged = each if merged is None else _merge(merged, each, depth)
+    return merged or NOTHING
 
 
 def mix(items: Iterable[Value]) -> Value:
@@ -381,6 +388,8 @@ def _resolved(kind: Any) -> tuple[Any, tuple[Any, ...]]:
         return None, ()
     if type(kind) is not types.GenericAlias and isinstance(kind, type):
         return kind, ()
+    if type(kind) is types.GenericAlias and isinstance(kind.__origin__, type):
+        return kind.__origin__, kind.__args__
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin in (typing.Union, types.UnionType):
         others = [each for each in arguments if each is not types.NoneType]

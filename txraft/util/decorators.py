@@ -38,12 +38,21 @@ def _inside(layer: Any) -> list[Any]:
         return [layer.__self__ if layer.__func__ is type(layer.__self__).__call__ else layer.__func__]
     # `fget` is for `property`, and `func` for `functools.partial`.
     for name in ("__wrapped__", "fget", "func"):
-        if inspect.getattr_static(layer, name, None) is not None:
+        if static_attribute(layer, name) is not None:
             return [getattr(layer, name)]
     # Without `functools.wraps`, the function is in the wrapper's closure, or in an attribute of the decorator.
     if type(layer) is FunctionType:
         return [] if _is_of_class(layer) else [cell.cell_contents for cell in layer.__closure__ or ()]
     return [*object.__getattribute__(layer, "__dict__").values()]
+
+
+def static_attribute(owner: Any, name: str) -> Any:
+    """Like `inspect.getattr_static`, but ten times as fast for a function or a class. None if it is missing."""
+    if type(owner) is FunctionType:
+        return owner.__dict__.get(name)
+    if issubclass(type(owner), type):
+        return next((base.__dict__[name] for base in owner.__mro__ if name in base.__dict__), None)
+    return inspect.getattr_static(owner, name, None)
 
 
 def functions_of(method: object) -> list[FunctionType]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 @contextlib.contextmanager
 def without_collections() -> Iterator[None]:
     """
-    Pause the garbage collector during a block of imports. Otherwise it would visit each new object several times.
+    Pause the garbage collector while a block builds many objects, as imports do, or it would visit them repeatedly.
 
     Keep the user's code out of this block, since it may configure the collector itself.
     """
