@@ -77,8 +77,9 @@ def test_an_authority_needs_no_extensions(tmp_path):
     shell(tmp_path, "openssl verify -CAfile ca.pem ann/client.pem")
 
 
-def test_a_certificate_of_an_intermediate_authority_works_for_peers_that_have_only_the_root(tmp_path):
-    shell(tmp_path, f"{CHAIN}; cat root.pem >> ca.pem")
+@pytest.mark.parametrize("script", [CHAIN, f"{CHAIN}; cat root.pem >> ca.pem"], ids=["without root", "with root"])
+def test_a_certificate_of_an_intermediate_authority_works_for_peers_that_have_only_the_root(tmp_path, script):
+    shell(tmp_path, script)
     assert certs(tmp_path) == 0
     shell(tmp_path, "openssl verify -CAfile root.pem -untrusted ann/client.pem ann/client.pem")
 
@@ -121,7 +122,12 @@ def test_init_recognises_its_servers_although_their_copy_of_the_authority_has_no
         (f"{ROOT}; openssl pkey -in ca.key -aes256 -passout pass:abcd -out k; mv k ca.key", "ca.key has a password"),
         (f"{ROOT}; {EXPIRE}; mv c ca.pem", "CN=root has expired on"),
         (f"{CHAIN} -addext basicConstraints=CA:FALSE", "belongs to CN=middle, which is no authority"),
-        (CHAIN, "but not its root. Append the certificate of CN=root only if everyone"),
+        (f"{CHAIN}; cat root.pem >> ca.pem; cp root.key ca.key", "only the lowest authorities in ca.pem are trusted"),
+        # Clients such as redis-cli apply the root's constraints.
+        full(
+            f"{ROOT} -addext 'nameConstraints=excluded;URI:olga'; {MIDDLE.format(ROOT)}; cat root.pem >> ca.pem",
+            "for olga has a name that its authority's name",
+        ),
         # The server's certificate would work, but isn't written either.
         (f"{ROOT} -addext 'nameConstraints=excluded;URI:olga'", "for olga has a name that its authority's name"),
         full(ROOT.replace("keyCertSign", "digitalSignature"), "CN=root may not sign certificates"),

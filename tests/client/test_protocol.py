@@ -13,6 +13,7 @@ from tests.support.clients import HELLO, Client, no_probe
 from txraft.client.connection import CHECK_S, CONNECT_S, DRAIN_S, MIN_CHECK_S, REFRESH_S, SILENCE_S
 from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
+from txraft.net.trust import LOWEST_ONLY
 from txraft.typed.calls.wire import (
     MAX_PENDING,
     VERSION,
@@ -609,7 +610,14 @@ WRONG_PORT = " (is this its client_port? Has it reached max_clients? If the serv
             ssl_error("TLSV1_ALERT_INTERNAL_ERROR"),
             ". The server refuses the certificate in tls_dir, and its log says why",
         ),
-        (ssl.SSLCertVerificationError(), ". The files in tls_dir belong to a different cluster, or have expired"),
+        (
+            ssl_error("TLSV1_ALERT_UNKNOWN_CA"),
+            f". The server doesn't trust the authority of the certificate in tls_dir. {LOWEST_ONLY}",
+        ),
+        (
+            ssl.SSLCertVerificationError(),
+            f". The files in tls_dir belong to a different cluster, or have expired. {LOWEST_ONLY}",
+        ),
         (Exception([("SSL routines", "", "tlsv1 alert unknown ca")]), ""),
     ],
 )

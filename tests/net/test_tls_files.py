@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import datetime
 import os
 import ssl
 from contextlib import suppress
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 from twisted.internet.task import Clock
 
+from tests.support.certificates import Made, write_tls_dir
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.private_files import read_private, read_token
 from txraft.config.reading import parse_config
@@ -28,26 +27,6 @@ US = "127.0.0.1:29922"
 PEM = serialization.Encoding.PEM
 
 
-class Made:
-    """A certificate as another tool makes it. Without `uris`, it is an authority's. `days` count from today."""
-
-    def __init__(self, name, issuer=None, uris=(), usages=(), days=(-1, 90), is_authority=None, curve=ec.SECP256R1):
-        self.key = ec.generate_private_key(curve())
-        self.name = x509.Name.from_rfc4514_string(f"CN={name}")
-        issuer, now = issuer or self, datetime.datetime.now(datetime.UTC)
-        begin, end = (now + datetime.timedelta(days=each) for each in days)
-        builder = x509.CertificateBuilder(issuer.name, self.name, self.key.public_key(), x509.random_serial_number())
-        builder = builder.not_valid_before(begin).not_valid_after(end)
-        is_authority = not uris if is_authority is None else is_authority
-        builder = builder.add_extension(x509.BasicConstraints(is_authority, None), True)
-        if uris:
-            names = [x509.UniformResourceIdentifier(uri) for uri in uris]
-            builder = builder.add_extension(x509.SubjectAlternativeName(names), False)
-        if usages:
-            builder = builder.add_extension(x509.ExtendedKeyUsage(usages), False)
-        self.pem = builder.sign(issuer.key, hashes.SHA256()).public_bytes(PEM)
-
-
 ROOT = Made("root", days=(-9, 900))
 MIDDLE = Made("middle", ROOT, days=(-9, 900))
 
@@ -57,13 +36,7 @@ def leaf(issuer=MIDDLE, uris=(f"txraft://{US}",), **more):
 
 
 def write(directory, own, chain=(MIDDLE,), authorities=(ROOT,), password=None):
-    """Write the files with the names of cert-manager."""
-    directory.mkdir(exist_ok=True)
-    protection = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
-    (directory / "tls.key").touch(0o600)
-    (directory / "tls.key").write_bytes(own.key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, protection))
-    (directory / "tls.crt").write_bytes(b"".join(each.pem for each in (own, *chain)))
-    (directory / "ca.crt").write_bytes(b"".join(each.pem for each in authorities))
+    write_tls_dir(directory, own, chain, authorities, password)
     return parse_config(f"tls_dir={directory}", "raft.conf")
 
 
@@ -80,7 +53,8 @@ NO_AUTHORITY = Made("plain", ROOT, is_authority=False)
     ("own", "more", "reason"),
     [
         (leaf(), {"chain": ()}, "tls.crt isn't signed by the authority in ca.crt, but by CN=middle. If that is an"),
-        (leaf(), {"authorities": [MIDDLE]}, "ca.crt has an intermediate authority, but not its root"),
+        (leaf(ROOT), {"chain": (), "authorities": [MIDDLE, ROOT]}, "tls.crt is under 'CN=root', but only the lowest"),
+        (leaf(EXPIRED), {"chain": (), "authorities": [EXPIRED]}, "the certificate of the authority CN=old has expired"),
         (leaf(), {"password": b"secret"}, "tls.key has a password"),
         (leaf(uris=["spiffe://n1"]), {}, f"with the URI txraft://{US} as a subject alternative name"),
         (leaf(usages=[Usage.SERVER_AUTH]), {}, "tls.crt lacks the extended key usage clientAuth"),

@@ -22,6 +22,7 @@ from txraft.client.silence import SPREAD_S, WITNESS_S, Patience, Silence
 from txraft.net.addresses import parse_address
 from txraft.net.client_tls import TlsFault, tls_fault
 from txraft.net.lookups import why_no_address
+from txraft.net.trust import LOWEST_ONLY
 from txraft.typed.calls.wire import (
     MAX_OVERHEAD_BYTES,
     MAX_RESULT_BYTES,
@@ -65,7 +66,8 @@ SERVER_CLOSED = "the server has closed the connection"
 _WRONG_PORT = " (is this its client_port? Has it reached max_clients? If the servers use TLS, pass tls_dir)"
 
 _TLS_ADVICE = {
-    TlsFault.UNTRUSTED_SERVER: ". The files in tls_dir belong to a different cluster, or have expired",
+    TlsFault.UNTRUSTED_SERVER: f". The files in tls_dir belong to a different cluster, or have expired. {LOWEST_ONLY}",
+    TlsFault.UNTRUSTED_CLIENT: f". The server doesn't trust the authority of the certificate in tls_dir. {LOWEST_ONLY}",
     TlsFault.REFUSED_CLIENT: ". The server refuses the certificate in tls_dir, and its log says why",
     TlsFault.EXPLAINED: "",
 }

@@ -133,7 +133,8 @@ class Authority:
         credentials = Credentials(certificate, key, self._authorities)
         chain = verified_chain(credentials, f"a certificate for {name}", "ca.pem", is_server)
         end = min(each.not_valid_after_utc for each in chain)
-        return Pair(_pem(chain[:-1]), _key_pem(key), end if end < certificate.not_valid_after_utc else None)
+        sent = chain[:-1] if chain[-1].issuer == chain[-1].subject else chain
+        return Pair(_pem(sent), _key_pem(key), end if end < certificate.not_valid_after_utc else None)
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
         """Return the authority's own identifier if it has one, because tools compute it in different ways."""

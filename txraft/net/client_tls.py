@@ -9,6 +9,7 @@ from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import Any
 
+from txraft.net.trust import certificates_in, trusted_among
 from txraft.util.signals import raise_if_from_handler
 from txraft.util.watched import Watched, stamp
 
@@ -26,6 +27,8 @@ class TlsFault(Enum):
     """The client doesn't accept the server's certificate."""
     REFUSED_CLIENT = auto()
     """The server has sent an alert, as it does if it doesn't accept the client's certificate."""
+    UNTRUSTED_CLIENT = auto()
+    """That alert says that the server doesn't trust the authority of the client's certificate."""
     EXPLAINED = auto()
     """pyOpenSSL has raised an error, for which `txraft.net.tcp.why_lost` provides the explanation and advice."""
 
@@ -36,7 +39,10 @@ def tls_fault(error: BaseException | None) -> TlsFault | None:
         return TlsFault.UNTRUSTED_SERVER
     if isinstance(error, ssl.SSLError):
         # `reason` is the name of OpenSSL's constant, such as TLSV1_ALERT_UNKNOWN_CA.
-        return TlsFault.REFUSED_CLIENT if "ALERT" in (getattr(error, "reason", None) or "").split("_") else None
+        reason = getattr(error, "reason", None) or ""
+        if reason == "TLSV1_ALERT_UNKNOWN_CA":
+            return TlsFault.UNTRUSTED_CLIENT
+        return TlsFault.REFUSED_CLIENT if "ALERT" in reason.split("_") else None
     # pyOpenSSL may not be installed. Its errors have a list of (library, function, text).
     is_of_pyopenssl = error is not None and bool(error.args) and isinstance(error.args[0], list)
     return TlsFault.EXPLAINED if is_of_pyopenssl else None
@@ -123,15 +129,19 @@ def _load(directory: str) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # The CA signs only for this cluster, and any of its servers may answer, at any address.
     context.check_hostname = False
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     path = authority
     try:
-        context.load_verify_locations(authority)
+        with open(authority, "rb") as file:
+            context.load_verify_locations(cadata=b"".join(trusted_among(certificates_in(file.read()))))
         path = certificate
         if not has_only_authority(directory):
             # Passing a password stops OpenSSL from prompting for one at the terminal.
             context.load_cert_chain(certificate, key, password="")
     except OSError as error:
         raise ValueError(f"tls_dir: {path} or its key can't be used: {error.strerror or error}") from None
+    except ValueError:
+        raise ValueError(f"tls_dir: {path} has no certificate in PEM format; convert it with `openssl x509`") from None
     return context
 
 

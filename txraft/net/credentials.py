@@ -14,13 +14,14 @@ from typing import Any
 import attrs
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL import SSL, crypto
 
 from txraft.net.certificates import is_by_raftctl, names_in, server_id_in, server_ids_in
 from txraft.net.client_tls import has_only_authority, own_files
 from txraft.net.refused import FILE, read_refused, refused_name
+from txraft.net.trust import WAY_BACK, trusted_among
 from txraft.util.text import decode
 
 CertificateCheck = Callable[[SSL.Connection, crypto.X509, int, int, int], bool]
@@ -53,9 +54,10 @@ class Credentials:
     Create an instance with `read_credentials` or `client_credentials`.
 
     :ivar certificate: None for a client that has only a password. Then `key` is None, too.
+    :ivar authorities: all certificates in `ca.pem`. `trusted` has the ones that `txraft.net.trust` selects.
     :ivar chain: the intermediate certificates between `certificate` and one of the `authorities`.
     :ivar refused: the names in `refused.txt`.
-    :ivar verified: for a server, the certificates that OpenSSL has verified, from `certificate` to its root.
+    :ivar verified: for a server, the certificates that OpenSSL has verified, from `certificate` to its highest issuer.
     """
 
     certificate: x509.Certificate | None
@@ -64,12 +66,29 @@ class Credentials:
     refused: frozenset[str] = frozenset()
     chain: tuple[x509.Certificate, ...] = ()
     verified: tuple[x509.Certificate, ...] = ()
+    trusted: tuple[x509.Certificate, ...] = attrs.field(init=False)
 
-    def context(self, check: CertificateCheck, needs_certificate: bool = True) -> SSL.Context:
+    @trusted.default
+    def _select_trusted(self) -> tuple[x509.Certificate, ...]:
+        listed = [each.public_bytes(Encoding.DER) for each in self.authorities]
+        return tuple(map(x509.load_der_x509_certificate, trusted_among(listed)))
+
+    def why_untrusted(self, certificate: x509.Certificate) -> str:
+        """Explain the refusal of a chain that ends with `certificate`, if `ca.pem` has its issuer. Else return ""."""
+        if all(each in self.trusted or each.subject != certificate.issuer for each in self.authorities):
+            return ""
+        issuer, lowest = certificate.issuer.rfc4514_string(), [each.subject.rfc4514_string() for each in self.trusted]
+        return (
+            f"is under {issuer!r}, but only the lowest authorities in ca.pem are trusted. Get a certificate from "
+            f"{' or '.join(map(repr, lowest))}, or, {WAY_BACK}"
+        )
+
+    def context(self, check: CertificateCheck, needs_certificate: bool = True, to_root: bool = False) -> SSL.Context:
         """
         Return a TLS 1.3 context for use as either client or server.
 
         :param needs_certificate: whether clients must present a certificate.
+        :param to_root: verify chains up to their root, as other programs do. Never use this for real connections.
         """
         context = SSL.Context(SSL.TLS_METHOD)
         context.set_min_proto_version(SSL.TLS1_3_VERSION)
@@ -84,7 +103,8 @@ class Credentials:
         for intermediate in self.chain:
             context.add_extra_chain_cert(intermediate)
         store: Any = context.get_cert_store()
-        for authority in self.authorities:
+        store.set_flags(0 if to_root else crypto.X509StoreFlags.PARTIAL_CHAIN)
+        for authority in self.authorities if to_root else self.trusted:
             store.add_cert(crypto.X509.from_cryptography(authority))
         context.set_verify(SSL.VERIFY_PEER | (SSL.VERIFY_FAIL_IF_NO_PEER_CERT if needs_certificate else 0), check)
         return context
@@ -118,7 +138,9 @@ def read_credentials(
         raise ValueError(
             f"{FILE} lists {own}, which is this server{'' if own == server_id else ' according to its certificate'}"
         )
-    return attrs.evolve(credentials, refused=names, verified=verified_chain(credentials, files[0], files[2]))
+    verified = verified_chain(credentials, files[0], files[2])
+    # A peer that has only the root needs all intermediate authorities, even if they are only in our ca.pem.
+    return attrs.evolve(credentials, refused=names, verified=verified, chain=credentials.chain or verified[1:])
 
 
 def client_credentials(directory: str) -> Credentials:
@@ -187,37 +209,45 @@ def verified_chain(
     credentials: Credentials, own: str, authorities: str, is_server: bool = True
 ) -> tuple[x509.Certificate, ...]:
     """
-    Verify a certificate by an in-memory handshake with itself, and return the chain from leaf to root.
+    Verify a certificate by in-memory handshakes with itself, and return the chain from leaf to highest known issuer.
 
     This way OpenSSL checks the certificates exactly as it will on the servers: in the client role, and if `is_server`,
-    also in the server role.
+    also in the server role. It also checks the chain up to the root, whose expiry and name constraints matter to
+    clients such as redis-cli.
 
     :param own: what error messages call the certificate. `authorities` is their name for the file of authorities.
     :raises ValueError: the handshake fails.
     """
 
     def check(_: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:
-        if not is_valid:
-            raise ValueError(_why_invalid(certificate.to_cryptography(), error, depth, own, authorities))
-        return True
+        # The second condition means that ca.pem has an intermediate authority without its root.
+        if is_valid or error == _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT:
+            return True
+        if error in _NO_ISSUER and (why := credentials.why_untrusted(certificate.to_cryptography())):
+            raise ValueError(f"{own} {why}")
+        raise ValueError(_why_invalid(certificate.to_cryptography(), error, depth, own, authorities))
 
     try:
-        context = credentials.context(check)
-        client, server = SSL.Connection(context, None), SSL.Connection(context, None)
-        if not is_server:
-            client.set_verify(SSL.VERIFY_NONE, lambda *_: True)
-        client.set_connect_state()
-        server.set_accept_state()
-        # Three rounds, because OpenSSL may ask the client once to repeat its hello.
-        for end, other in ((client, server), (server, client)) * 3:
-            with suppress(SSL.WantReadError):
-                end.do_handshake()
-            with suppress(SSL.WantReadError):
-                other.bio_write(end.bio_read(1 << 21))
+        _shake_hands(credentials.context(check), is_server)
+        return _shake_hands(credentials.context(check, to_root=True), is_server)
     except SSL.Error as error:
         reasons = ", ".join(str(each[-1]) for each in error.args[0])
         advice = "use an RSA (2048 bits or more), ECDSA (P-256 or P-384) or Ed25519 key, and sign with SHA-256"
         raise ValueError(f"{own} can't be used for TLS 1.3: {reasons}; {advice}") from None
+
+
+def _shake_hands(context: SSL.Context, is_server: bool) -> tuple[x509.Certificate, ...]:
+    client, server = SSL.Connection(context, None), SSL.Connection(context, None)
+    if not is_server:
+        client.set_verify(SSL.VERIFY_NONE, lambda *_: True)
+    client.set_connect_state()
+    server.set_accept_state()
+    # Three rounds, because OpenSSL may ask the client once to repeat its hello.
+    for end, other in ((client, server), (server, client)) * 3:
+        with suppress(SSL.WantReadError):
+            end.do_handshake()
+        with suppress(SSL.WantReadError):
+            other.bio_write(end.bio_read(1 << 21))
     return tuple(server.get_verified_chain(as_cryptography=True) or ())
 
 
@@ -230,12 +260,6 @@ def _why_invalid(certificate: x509.Certificate, error: int, depth: int, own: str
         return (
             f"{own} isn't signed by the authority in {authorities}, but by {issuer}. If that is an intermediate "
             f"authority, append its certificate to {own}"
-        )
-    if error == _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT:
-        return (
-            f"{authorities} has an intermediate authority, but not its root. Append the certificate of {issuer} only "
-            "if everyone with a certificate under that root may access the cluster; otherwise give the cluster its own "
-            "root authority"
         )
     if error == _CODES.ERR_CERT_HAS_EXPIRED:
         advice = f"renew it with {how_to_renew(certificate)}" if depth == 0 else "replace the authority"

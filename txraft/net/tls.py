@@ -42,6 +42,7 @@ from txraft.net.credentials import Credentials, client_credentials, how_to_renew
 from txraft.net.records import QuickConnection, new_connection
 from txraft.net.refused import refused_name
 from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, write_now
+from txraft.net.trust import LOWEST_ONLY
 from txraft.util.watched import Watched
 
 __all__ = ["Credentials", "Tls", "client_credentials", "client_endpoints", "read_credentials"]
@@ -80,7 +81,7 @@ _WHY_NO_CLIENT = (
     ("wrong version", "it doesn't encrypt: give it a certificate from `raftctl certs --client NAME`"),
     ("http request", "it sends plain HTTP: use https and a certificate from `raftctl certs --operator NAME`"),
     ("unsupported protocol", "it doesn't support TLS 1.3"),
-    ("unknown ca", "it doesn't accept this server's certificate: give it the cluster's ca.pem"),
+    ("unknown ca", f"it doesn't accept this server's certificate: give it the cluster's ca.pem. {LOWEST_ONLY}"),
 )
 """Pairs of a substring of an OpenSSL error message and its explanation when the peer is a client or an operator."""
 
@@ -142,7 +143,7 @@ class Tls:
         """
         Use these credentials for new connections. Existing ones stay open, unless `refused.txt` now lists their peer.
         """
-        self._chain = credentials.verified
+        self._chain, self._why_untrusted = credentials.verified, credentials.why_untrusted
         self.valid_until = min((each.not_valid_after_utc for each in self._chain), default=None)
         before, self.refused = self.refused, credentials.refused
         if self.refused != before:
@@ -175,7 +176,8 @@ class Tls:
         """
         if not is_valid:
             whose = "its certificate" if depth == 0 else "the certificate of its authority"
-            raise HandshakeFailed(f"{whose} {_WHY_INVALID.get(error, 'is not from an authority in our ca.pem')}")
+            why = _WHY_INVALID.get(error) or self._why_untrusted(certificate.to_cryptography())
+            raise HandshakeFailed(f"{whose} {why or 'is not from an authority in our ca.pem'}")
         if (
             depth == 0
             and self.refused
