@@ -12,7 +12,7 @@ from tests.support.counting_calls import assert_within, counted, is_in
 from tests.support.projects import bank, in_asyncio
 from txraft.testing import InMemory
 from txraft.typed.lint import variables
-from txraft.typed.lint.variables import Variables
+from txraft.typed.lint.variables import Variables, variables_of
 
 COUNTING = bank("self.total = next(ids)  # deterministic", "import itertools\nids = itertools.count(1)")
 """The comment satisfies the source check. It doesn't silence the warning, because its line doesn't bind `ids`."""
@@ -33,6 +33,13 @@ def recwarn(recwarn):
 
 def module_of(machine):
     return machine.add.__globals__
+
+
+def unjudged(machine):
+    """Return a cluster that watches all variables, as if the source check had seen none of their changes."""
+    cluster = InMemory(machine)
+    variables_of(machine).judged.clear()
+    return cluster
 
 
 # -- InMemory
@@ -82,9 +89,40 @@ def test_a_timer_and_a_part_are_watched_too(load):
             self.has_rung = True
             fired.append(1)
     """
-    cluster = InMemory(load(bank(top=part) + "    bell: Bell"))
+    cluster = unjudged(load(bank(top=part) + "    bell: Bell"))
     with pytest.warns(RuntimeWarning, match="fired has changed"):
         cluster.pass_time(timedelta(seconds=5))
+
+
+MEMO = "if n not in memo:\n        memo[n] = n * n\n    return memo[n]"
+HARMLESS = {
+    "a statistic": ("calls['add'] += 1", "import collections\ncalls = collections.Counter()"),
+    "a global number": ("global calls; calls += 1", "calls = 0"),
+    "a class's number": ("Stats.calls += 1", "class Stats:\n    calls = 0"),
+    "an object's number": ("stats.calls += 1", "class Stats:\n    def __init__(self): self.calls = 0\nstats = Stats()"),
+    "another module's list": ("calls.append(1)", "from helpers import calls"),
+    "warn once": ("global warned\nif not warned:\n    warned = True\n    print('old')", "warned = False"),
+    "a memo": ("self.total = square(amount)", f"memo = {{}}\ndef square(n):\n    {MEMO}"),
+    "a memo in a default": ("self.total = square(amount)", f"def square(n, memo={{}}):\n    {MEMO}"),
+    "a memo in a decorator": (
+        "self.total = square(amount)",
+        "def cached(f):\n    memo = {}\n    def lookup(n):\n        if n not in memo: memo[n] = f(n)\n"
+        "        return memo[n]\n    return lookup\n@cached\ndef square(n): return n * n",
+    ),
+}
+
+
+@pytest.mark.parametrize(("body", "top"), HARMLESS.values(), ids=HARMLESS)
+@pytest.mark.parametrize(("start", "count"), [(InMemory, 0), (unjudged, 1)])
+def test_a_change_that_the_source_check_accepts_is_not_reported(load, recwarn, body, top, start, count):
+    start(load(bank(body, top), **{"helpers.py": "calls = []"})).connect().add(3)
+    assert len(recwarn) == count
+
+
+def test_a_change_that_the_source_check_misses_is_reported_beside_a_statistic_of_that_name(load, recwarn):
+    body = "calls.append(1)\noperator.iadd(helpers.calls, [1])\nself.total = len(helpers.calls)"
+    InMemory(load(bank(body, "import helpers, operator\ncalls = []"), **{"helpers.py": "calls = []"})).connect().add(3)
+    assert [str(each.message).partition(" has changed")[0] for each in recwarn] == ["helpers.py:1: calls"]
 
 
 BOX = "class Box:\n    __slots__ = 'n', '__dict__'\nit = Box()"
@@ -112,7 +150,7 @@ LATE_CHANGES = {
 
 @pytest.mark.parametrize(("top", "change"), LATE_CHANGES.values(), ids=LATE_CHANGES)
 def test_a_single_change_in_a_late_command_is_reported_immediately(load, recwarn, top, change):
-    client = InMemory(load(bank(f"if amount: {change}", f"import collections, itertools, random\n{top}"))).connect()
+    client = unjudged(load(bank(f"if amount: {change}", f"import collections, itertools, random\n{top}"))).connect()
     for _ in range(20):
         client.add(0)
     assert recwarn.list == []
@@ -122,7 +160,7 @@ def test_a_single_change_in_a_late_command_is_reported_immediately(load, recwarn
 
 def test_a_command_is_not_blamed_for_an_earlier_patch(load, recwarn):
     machine = load(bank("seen.extend(FEES[:amount])", "FEES = [1]\nseen = []"))
-    client = InMemory(machine).connect()
+    client = unjudged(machine).connect()
     client.add(0)
     module_of(machine)["FEES"][0] = 2
     client.add(1)
@@ -162,7 +200,7 @@ def reported(load, recwarn):
 
     def run(body, top, **files):
         machine = load(bank(body, top), **{f"{name.replace('__', '/')}.py": text for name, text in files.items()})
-        InMemory(machine).connect().add(1)
+        unjudged(machine).connect().add(1)
         return [str(each.message).partition(" has changed")[0] for each in recwarn]
 
     return run
@@ -328,7 +366,7 @@ def test_a_variable_that_the_machine_does_not_use_is_left_alone(load):
 def test_a_variable_that_cannot_be_read_does_not_hide_the_others(load):
     top = "class Odd: ...\nodd = Odd()\nvars(odd)[5] = 1\nseen = []"
     with pytest.warns(RuntimeWarning, match="seen has changed"):
-        InMemory(load(bank("seen.append(bool(odd))", top))).connect().add(0)
+        unjudged(load(bank("seen.append(bool(odd))", top))).connect().add(0)
 
 
 @pytest.mark.parametrize("item", ["n", "[n, {n: str(n)}]"])
@@ -376,6 +414,16 @@ async def test_a_server_warns_once_and_before_the_snapshot(project, load, logged
         assert [each[: len(FORGETS)] for each in warnings_in(logged)] == [FORGETS]
         await server.call(machine.add, 0)
     assert len(warnings_in(logged)) == 1
+
+
+@pytest.mark.gate
+@in_asyncio
+async def test_a_server_does_not_warn_about_a_statistic(project, load, logged):
+    machine = load(bank(*HARMLESS["a global number"]))
+    async with project.serving(machine, check_percent=0) as server:
+        await server.call(machine.add, 0)
+        server.node.take_snapshot()
+    assert (module_of(machine)["calls"], warnings_in(logged)) == (1, [])
 
 
 @pytest.mark.gate
