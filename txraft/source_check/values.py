@@ -12,7 +12,7 @@ import types
 import typing
 from collections import Counter, abc, defaultdict, deque
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, cast
+from typing import Any, ClassVar, NamedTuple
 
 import attrs
 import msgspec
@@ -151,7 +151,7 @@ class Value(msgspec.Struct, frozen=True):
     truth: bool | None = None
     flaw: Flaw | None = None
 
-    _replace = cast(Any, msgspec.Struct).__replace__
+    _replace: ClassVar[Callable[..., Value]] = msgspec.Struct.__replace__
 
     @property
     def type(self) -> Any:
