@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import functools
 import ipaddress
 import os
 import re
@@ -42,7 +43,11 @@ _BYTES = {"b": 1, "bytes": 1} | {
 _YES = ("yes", "y", "true", "on", "1")
 _NO = ("no", "n", "false", "off", "0")
 _QUOTED = re.compile(r"""(?:"([^"]*)"|'([^']*)'|“([^”]*)”|‘([^’]*)’)\s*(?:;.*)?""")
-_VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?::-([^}]*))?\})")
+_DEFAULT = functools.reduce(lambda inner, _: rf"(?:\$\{{{inner}\}}|(?!\$\{{)[^}}])*+", range(5), "(?!)")
+"""The pattern of a variable's default, which may contain four levels of other variables."""
+_VARIABLE = re.compile(rf"\$(?:(\w+)|\{{(\w+)(?:(:?[-?])({_DEFAULT}))?\}})")
+_FLAT_VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:(:-)([^}]*))?\})")
+_SHELL_SYNTAX = re.compile(r"\$[({]|`")
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\$[({]|`|%\(\w+\)s|%[A-Z_]{2,}%|@[A-Z_]{2,}@|<[\w -]+>|\{\w+\}")
 _SUSPICIOUS_IN_PATH = re.compile(
     r"""^["'“”‘’«=>#|\[]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|/\*|--|<-|\w+:\s|\([^/]*\)$)|[\s,]\w+=|^\w+://"""
@@ -83,13 +88,15 @@ class Key:
     One key of raft.conf.
 
     `default` is spelt as in the file, or None if the key isn't set by default. `help` explains the key. `section` is
-    the heading above this key, or empty if the key belongs to the section of the key before it.
+    the heading above this key, or empty if the key belongs to the section of the key before it. `is_builtin` marks
+    the server's own keys, which no source archive contains.
     """
 
     kind: Kind
     default: str | None
     help: str
     section: str = ""
+    _is_builtin: bool = attrs.field(default=False, kw_only=True, repr=False)
 
     def parse(self, name: str, text: str) -> Any:
         """
@@ -99,17 +106,47 @@ class Key:
         :raises ConfigError: the value is invalid. The message shows the key and the text, and says what to use instead.
         """
         try:
-            return self.kind.parse(expand(unwrap(text, self.kind)))
+            return self.kind.parse(self.expanded(text))
         except ValueError as error:
             shown = text if text.isprintable() else ascii(text)
             kind = NotInDns if isinstance(error, UnknownName) else ConfigError
             raise kind(f"{name}={shown} {error}") from None
 
+    def expanded(self, text: str) -> str:
+        """Return `text` without its quotes and its comment, and with its variables expanded."""
+        # A source archive of 0.15 must replay with the values that its plugin had.
+        return self.literal_value(text) if self.is_ambiguous(text) else self._shell_value(unwrap(text, self.kind))
+
+    def _shell_value(self, value: str) -> str:
+        # A plugin's key may be a password, in which these characters are ordinary.
+        if self._is_builtin and self.kind is PATH and (found := re.search(r"^%\w+%|^\\\$|\$\$", value)):
+            raise ValueError(f"has a placeholder or an escape that txraft doesn't know, at {found[0]}; write the path")
+        return expand(value)
+
+    def is_ambiguous(self, text: str) -> bool:
+        """Return whether this is a plugin's key, and the shell's value of `text` would change what it receives."""
+        return not self._is_builtin and bool(self.literal_value(text))
+
+    def literal_value(self, text: str) -> str:
+        """
+        Return `text` as releases up to 0.15 expanded it, which took defaults literally.
+
+        Return an empty string if that value is invalid for this key, or if it is the same as the shell's.
+        """
+        with contextlib.suppress(ValueError):
+            literal = expand(value := unwrap(text, self.kind), _FLAT_VARIABLE)
+            with contextlib.suppress(ValueError):
+                if literal == self._shell_value(value):
+                    return ""
+            self.kind.parse(literal)
+            return literal
+        return ""
+
     def doubt(self, name: str, text: str) -> str:
         """Return a warning if a valid `text` probably isn't what the user meant, else an empty string."""
         if self.kind.doubt is not None and (warning := self.kind.doubt(value := self.parse(name, text))):
             return f"{name}={value} {warning}"
-        if self.kind.plausible_ms is None or not (number := expand(unwrap(text, self.kind))).isdigit():
+        if self.kind.plausible_ms is None or not (number := self.expanded(text)).isdigit():
             return ""
         default_ms = (self.default and self.kind.parse(self.default)) or 0
         if not 0 < int(number) < max(self.kind.plausible_ms, default_ms // 20):
@@ -141,28 +178,39 @@ def unwrap(text: str, kind: Kind) -> str:
     return value
 
 
-def expand(text: str) -> str:
+def expand(text: str, variable: re.Pattern[str] = _VARIABLE, template: re.Pattern[str] = _TEMPLATE) -> str:
     """
-    Expand the environment variables `$NAME`, `${NAME}` and `${NAME:-default}` in `text`.
+    Expand `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME-default}` and `${NAME:?}` in `text`, as a shell does.
 
+    :param variable: `_FLAT_VARIABLE` takes defaults literally.
+    :param template: matches the placeholders that are refused.
     :raises ValueError: a variable is missing, or `text` contains an unfilled placeholder in another template syntax.
     """
 
     def value_of(match: re.Match[str]) -> str:
-        name = match[1] or match[2]
-        value = os.environ.get(name) or match[3]
-        if value is None:
+        name, operator, default = match[1] or match[2], match[3], match[4]
+        if os.environ.get(name) or (operator == "-" and name in os.environ):
+            return os.environ[name]
+        if operator not in ("-", ":-"):
             raise ValueError(f"needs the environment variable {name}, which is empty or not set")
-        return value
+        return default if variable is _FLAT_VARIABLE else _expand_default(default)
 
-    if placeholder := _TEMPLATE.search(_VARIABLE.sub("", text)):
+    if placeholder := template.search(variable.sub("", text)):
         raise ValueError(f"has a placeholder that nothing has filled in, at {placeholder[0]}; write the value")
-    return _VARIABLE.sub(value_of, text)
+    return variable.sub(value_of, text)
+
+
+def _expand_default(text: str) -> str:
+    if re.fullmatch("'[^']*'", text):
+        return text[1:-1]
+    # Other quotes belong to the value, as in ${NAMES:-["a"]}.
+    is_quoted = text.startswith('"') or _VARIABLE.search(text)
+    return expand(text.replace('"', "") if is_quoted else text, template=_SHELL_SYNTAX)
 
 
 def variables_in(text: str) -> list[str]:
-    """Return the names of the variables that `expand` would replace."""
-    return [match[1] or match[2] for match in _VARIABLE.finditer(text)]
+    """Return the names of the variables that `expand` may read, including those in defaults."""
+    return re.findall(r"\$\{?(\w+)", text)
 
 
 def key(kind: Kind, default: str | None, help: str, section: str = "") -> Any:

@@ -12,7 +12,7 @@ from txraft.config import report
 from txraft.config.embedded import as_overrides
 from txraft.config.keys import KEYS
 from txraft.config.reading import NotInDns, load_config, parse_config
-from txraft.config_values import PATH
+from txraft.config_values import PATH, TEXT, Key
 from txraft.kv.options import OPTIONS, parse_options
 
 THREE = ("127.0.0.1:29922", "127.0.0.2:29922", "127.0.0.3:29922")
@@ -250,18 +250,12 @@ def test_a_time_that_was_probably_meant_as_seconds_gets_a_warning(line, has_warn
     assert [f"{line} means " in warning for warning in report.warnings(parse(line))] == [True] * has_warning
 
 
-def test_a_raft_log_that_was_probably_meant_for_messages_gets_a_warning():
-    [warning] = report.warnings(parse("log_file=/var/log/txraft.log"))
-    assert "raft.conf:1: log_file=/var/log/txraft.log is for the Raft log" in warning
-    assert report.warnings(parse("log_file=/fast/raft.log")) == []
-
-
 @pytest.mark.parametrize("override", ["data_dir:mine", "data_dir: mine", "data_dir:mine=", "data_dir:"])
 def test_set_with_a_colon_is_refused_without_showing_the_value(override):
     assert problem("", override) == "--set data_dir: 'data_dir ...' is not key=value"
 
 
-@pytest.mark.parametrize("declared", [None, {"acme_greeting": None}])
+@pytest.mark.parametrize("declared", [None, {"acme_greeting": Key(TEXT, None, "")}])
 def test_the_error_for_a_key_of_a_plugin_names_its_missing_prefix(declared):
     with pytest.raises(ExceptionGroup) as caught:
         parse_config("state_machine=acme\ngreeting=hi\nrpc_prt=1", "raft.conf", machine_keys=lambda _: declared)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
+from tests.support.processes import TWISTD, ask, free_ports, started, terminate, wait_until
 from txraft.config.reading import parse_config
 
 IGNORED = "TXRAFT_SERVER: this variable is ignored, because there is no key server"
@@ -14,42 +14,9 @@ def parse(home, text, *overrides, **variables):
     return parse_config(text, str(home / "raft.conf"), overrides, environ=variables)
 
 
-def give_data(directory, name="raft.state"):
+def give_data(directory):
     directory.mkdir()
-    (directory / name).write_bytes(b"a server has started here")
-
-
-@pytest.mark.parametrize(
-    ("text", "directory", "name", "source"),
-    [
-        ("data_dir=data", "data", "raft.state", "data_dir at {home}/raft.conf:1"),
-        ("core_map_file=state\ndata_dir='my data'", "my data", "state", "data_dir at {home}/raft.conf:2"),
-        ("", "raft-data", "raft.state", "the default"),
-    ],
-)
-def test_the_variable_wins_and_a_warning_names_both_directories(tmp_path, text, directory, name, source):
-    give_data(tmp_path / directory, name)
-    give_data(tmp_path / "other", "lost+found")
-    config = parse(tmp_path, text, TXRAFT_DATA_DIR="other")
-    assert config.data_dir == str(tmp_path / "other")
-    [warning] = config.warnings
-    assert warning.startswith(
-        f"TXRAFT_DATA_DIR: this server starts without data in '{tmp_path}/other', although there is data in "
-        f"'{tmp_path}/{directory}' ({source.format(home=tmp_path)})"
-    )
-
-
-@pytest.mark.parametrize("with_data", [(), ("other",), ("data", "other")])
-def test_there_is_no_warning_unless_only_the_directory_of_the_file_has_data(tmp_path, with_data):
-    for name in with_data:
-        give_data(tmp_path / name)
-    assert parse(tmp_path, "data_dir=data", TXRAFT_DATA_DIR="other").warnings == ()
-
-
-def test_there_is_no_warning_if_the_variable_changes_nothing(tmp_path):
-    give_data(tmp_path / "data")
-    assert parse(tmp_path, "data_dir=data", TXRAFT_DATA_DIR="./data/").warnings == ()
-    assert parse(tmp_path, "data_dir=data", "data_dir=third", TXRAFT_DATA_DIR="other").warnings == ()
+    (directory / "raft.state").write_bytes(b"a server has started here")
 
 
 def test_the_variable_still_replaces_a_value_that_would_be_refused(tmp_path):
@@ -92,7 +59,7 @@ def test_other_typos_are_still_refused(tmp_path, text, variables):
 
 @pytest.mark.full
 @pytest.mark.process
-def test_a_real_server_starts_with_both_variables_and_warns(tmp_path, stack):
+def test_a_real_server_starts_with_the_variable_and_warns(tmp_path, stack):
     rpc_port, admin_port, port = free_ports(3)
     settings = ["servers=127.0.0.1", f"rpc_port={rpc_port}", f"http_server_port={admin_port}", f"kv_port={port}"]
     (tmp_path / "raft.conf").write_text("\n".join([*settings, "data_dir=data"]))
@@ -101,9 +68,3 @@ def test_a_real_server_starts_with_both_variables_and_warns(tmp_path, stack):
     wait_until(lambda: ask(port, "set a 1").startswith("OK"), "the server takes writes")
     terminate(first)
     assert IGNORED in (tmp_path / "output").read_text()
-
-    stack.enter_context(started(["env", "TXRAFT_DATA_DIR=other", *serve], tmp_path))
-    wait_until(lambda: ask(port, "DBSIZE") == ":0", "the server is empty")
-    warning = f"without data in '{tmp_path}/other', although there is data in '{tmp_path}/data'"
-    assert warning in (tmp_path / "output").read_text()
-    assert warning in " ".join(run([*RAFTCTL, "why", "--config", "raft.conf"], tmp_path).stdout.split())

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import io
-import json
 import os
 import pathlib
 import socket
 import subprocess
 import tempfile
 import threading
-import urllib.request
 from collections.abc import Iterator
 
 import google_crc32c
@@ -294,22 +292,6 @@ def server(tmp_path: pathlib.Path) -> Server:
 def occupied(port: int) -> Iterator[None]:
     with socket.create_server(("127.0.0.1", port)):
         yield
-
-
-@pytest.mark.process
-def test_why_names_data_that_a_variable_leaves_behind(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    server.data.mkdir()
-    (server.data / "raft.state").touch()
-    monkeypatch.setenv("TXRAFT_DATA_DIR", "new")
-
-    def get(path: str) -> dict:
-        with urllib.request.urlopen(f"http://127.0.0.1:{server.http_port}/v1/{path}", timeout=30) as answer:
-            return json.load(answer)
-
-    with server.started():
-        server.wait_for_leader()
-        assert "although there is data in" in " ".join(get("why")["notes"])
-        wait_until(lambda: get("health")["verdict"]["state"] == "healthy", "the verdict ignores it")
 
 
 @pytest.mark.full

@@ -7,6 +7,7 @@ from __future__ import annotations
 import secrets
 import time
 
+from txraft.config.data_paths import has_started
 from txraft.config.keys import Config
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.errors import ConfigError, StorageError
@@ -66,16 +67,36 @@ def paths_of(config: Config) -> Paths:
     return Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
 
 
-def stored_ids(config: Config) -> tuple[str, str]:
+def stored_ids(config: Config, path: str = "") -> tuple[str, str]:
     """
     Return the server id and the state machine id that are recorded in the state file; empty if unknown. Read-only.
+
+    :param path: a state file other than the configured one.
     """
     files = ReadOnlyFiles()
     try:
-        found = StateFile(files, Syncs(files, enabled=False), config.core_map_file).look()
+        found = StateFile(files, Syncs(files, enabled=False), path or config.core_map_file).look()
     except StorageError:
         return "", ""  # For example, if we aren't the server's user. `raftctl verify` checks the data.
     return ("", "") if found is None else (found[0].server_id, found[0].machine)
+
+
+def refuse_hidden_data(config: Config) -> None:
+    """
+    Check that no environment variable hides this server's data. A second server on the host has a different id.
+
+    :raises ConfigError: the configured paths have no data, but those that a variable overrides do.
+    """
+    if has_started(config.core_map_file):
+        return
+    for path, (variable, value) in config.hidden_state_files.items():
+        if has_started(path) and stored_ids(config, path)[0] == config.server_id:
+            raise ConfigError(
+                f"this variable hides the data of server {config.server_id}: {path!r} exists, but "
+                f"{config.core_map_file!r} doesn't. Unset the variable, or set it to {value!r}. To start empty on "
+                "purpose, move the old data away",
+                variable,
+            )
 
 
 def require_own_data(config: Config, machine: str) -> None:

@@ -64,7 +64,8 @@ class Config:
     warnings: tuple[str, ...] = ()
     """Warnings about settings that work, but probably not as the user intended."""
     path_warnings: tuple[str, ...] = ()
-    """The subset of `warnings` about files that aren't where a configured path suggests."""
+    hidden_state_files: Mapping[str, tuple[str, str]] = attrs.field(factory=dict, repr=False, eq=False)
+    """The state files that environment variables override. See `txraft.config.data_paths.hidden_state_files`."""
 
     interface: str = key(
         ADDRESS,
@@ -566,7 +567,7 @@ class Config:
         return ConfigError(error.problem, error.where or self.places.get(blamed, self.file))
 
 
-KEYS: dict[str, Key] = keys_of(Config)
+KEYS: dict[str, Key] = {name: attrs.evolve(each, is_builtin=True) for name, each in keys_of(Config).items()}
 """All keys by name, in the order of raft.conf."""
 
 REPLAY_HINT = "# Only a plugin needs this for quick restarts. Set it once `restore` is tested.\n#max_replay_time=3s\n"

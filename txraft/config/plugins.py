@@ -29,12 +29,10 @@ from txraft.config_values import (
     Key,
     Kind,
     build_options,
-    expand,
     for_machine,
     plain_key,
     service_keys_attribute,
     service_keys_of,
-    unwrap,
     variables_in,
 )
 from txraft.core.machine_id import machine_id
@@ -268,7 +266,7 @@ def _normalized_text(key: Key, text: str) -> str:
     Return the normalized text of a declared key. Only numbers are parsed, since other `repr`s may vary by process.
     """
     try:
-        value = key.kind.parse(text := expand(unwrap(text, key.kind)))
+        value = key.kind.parse(text := key.expanded(text))
     except Exception:
         # Defaults haven't been validated, and a plugin's own value type may raise anything.
         return text

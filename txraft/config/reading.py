@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import difflib
 import functools
-import glob
 import itertools
 import os
 import re
@@ -18,6 +17,7 @@ from typing import Any
 
 import attrs
 
+from txraft.config.data_paths import abandoned_data, has_started, hidden_state_files
 from txraft.config.keys import KEYS, Config
 from txraft.config.sources import PREFIX, Setting, from_environment, from_file, from_overrides
 from txraft.config_values import PATH, Key, NotInDns, plain_key, show_size, unknown_key
@@ -282,13 +282,13 @@ def parse_config(
     reading = _Reading(path, start=start)
     problems = reading.problems
     reading.add(from_file(text, path, problems))
-    file_alone = _Reading(path, reading.found, start)
+    in_file = dict(reading.found)
     reading.add(from_environment(environ or {}))
     reading.add(from_overrides(overrides, problems))
     options = reading.machine_options(machine_name, machine_keys)
     values = reading.values()
     reading.check_variables_resembling_servers(values["core_map_file"])
-    reading.warn_of_data_left_behind(values, file_alone)
+    reading.refuse_ambiguous_defaults(options)
     reading.refuse_data_after_chdir()
     if not problems:
         reading.resolve_addresses(values)
@@ -301,7 +301,7 @@ def parse_config(
         places={name: reading.found[name].where for name in reading.texts},
         texts=reading.texts,
         warnings=tuple(reading.warnings),
-        path_warnings=tuple(reading.path_warnings),
+        hidden_state_files=hidden_state_files(reading.found, in_file, reading.home),
         **values,
     )
     for rule in _RULES:
@@ -318,18 +318,15 @@ class _Reading:
     Collects the settings, errors and warnings while a configuration is parsed. `path` is empty if there is no file.
     """
 
-    def __init__(
-        self, path: str, found: Mapping[str, Setting] | None = None, start: StartDirectory | None = None
-    ) -> None:
+    def __init__(self, path: str, start: StartDirectory | None = None) -> None:
         self.path = path
         # Resolve this before the state machine is imported, because its module may call `os.chdir`.
-        self._home = _directory_of(start.locate(path) if start else path)
-        self.found = dict(found or {})
+        self.home = _directory_of(start.locate(path) if start else path)
+        self.found: dict[str, Setting] = {}
         self._like_servers: list[Setting] = []
         self.machine_keys: Mapping[str, Key] | None = None
         self.problems: list[ConfigError] = []
         self.warnings: list[str] = []
-        self.path_warnings: list[str] = []
 
     @property
     def texts(self) -> dict[str, str]:
@@ -431,7 +428,7 @@ class _Reading:
         without `servers`, the server could bootstrap a cluster of one.
         """
         for variable in self._like_servers:
-            if "servers" in self.found or _has_started(core_map_file):
+            if "servers" in self.found or has_started(core_map_file):
                 problem = f"this variable is ignored, because there is no key {variable.name}"
                 self.warnings.append(str(ConfigError(problem, variable.where)))
             else:
@@ -441,27 +438,16 @@ class _Reading:
                 )
                 self.problems.append(ConfigError(problem, variable.where))
 
-    def warn_of_data_left_behind(self, values: Mapping[str, Any], file_alone: _Reading) -> None:
-        """
-        Warn if TXRAFT_DATA_DIR points to a directory without data, while the directory that it overrides has data.
-        """
-        setting = self.found.get("data_dir")
-        if (
-            setting is None
-            or not setting.is_variable
-            or not values["data_dir"]
-            or _has_started(values["core_map_file"])
-        ):
-            return
-        other = file_alone._paths(["core_map_file"])
-        if _has_started(other["core_map_file"]):
-            source = f"data_dir at {file_alone.where('data_dir')}" if "data_dir" in file_alone.found else "the default"
-            self.warn(
-                f"this server starts without data in {values['data_dir']!r}, although there is data in "
-                f"{other['data_dir']!r} ({source}). To use that data, stop the server and unset the variable",
-                "data_dir",
-            )
-            self.path_warnings.append(self.warnings[-1])
+    def refuse_ambiguous_defaults(self, options: Mapping[str, str]) -> None:
+        """Refuse a plugin's key that doesn't get the shell's value. The message omits the value: it may be secret."""
+        for name, key in (self.machine_keys or {}).items():
+            if key.is_ambiguous(options.get(name, key.default or "")):
+                self.refuse(
+                    f"{name} has `$`, a backtick or quotes inside a ${{NAME:-default}}, and the plugin would receive "
+                    "them literally, unlike in a shell. Put the value that you want into an environment variable, and "
+                    f"write {name}=$VARIABLE",
+                    name,
+                )
 
     def values(self) -> dict[str, Any]:
         """Return the value of each key, with absolute paths."""
@@ -472,7 +458,7 @@ class _Reading:
         """Return the absolute paths of `data_dir` and of these keys."""
         values: dict[str, str | None] = {}
         for name in dict.fromkeys(["data_dir", *names]):
-            start = (values["data_dir"] or self._home) if name in _RELATIVE_TO_DATA_DIR else self._home
+            start = (values["data_dir"] or self.home) if name in _RELATIVE_TO_DATA_DIR else self.home
             values[name] = self._path(name, start)
         return values
 
@@ -483,11 +469,11 @@ class _Reading:
         Earlier releases stored the data there, so this server would otherwise start an empty cluster.
         """
         moved, path = _directory_of(self.path), self._value("data_dir")
-        if moved == self._home or not path:
+        if moved == self.home or not path:
             return
-        used, meant = (os.path.normpath(os.path.join(start, path)) for start in (moved, self._home))
+        used, meant = (os.path.normpath(os.path.join(start, path)) for start in (moved, self.home))
         # A package may have an unrelated directory of the same name, such as "data".
-        if used != meant and os.path.exists(used) and _has_started(self._path("core_map_file", used)):
+        if used != meant and os.path.exists(used) and has_started(self._path("core_map_file", used)):
             self.refuse(
                 f"data_dir means {meant!r}, but there is data in {used!r}, because your code calls os.chdir when it "
                 "is imported. Set data_dir to the absolute path that you want",
@@ -507,20 +493,11 @@ class _Reading:
             return None
 
     def _path(self, name: str, directory: str) -> str | None:
-        """
-        Return the absolute path for the key `name`, resolved against `directory`.
-
-        Earlier releases treated quotes, `~` and comments as part of the path. If there is data at that literal path,
-        refuse the key, because the server would otherwise start without that data.
-        """
+        """Return the absolute path for the key `name`. Refuse it if that abandons the data of an earlier release."""
         value, text = self._value(name), self.texts.get(name)
         path = os.path.normpath(os.path.join(directory, value)) if value else None
-        if text and (literal := os.path.normpath(os.path.join(directory, text))) != path and _holds_data(literal):
-            self.refuse(
-                f"there is data in {literal!r}, because an earlier release took {name}={text} literally. Move that "
-                "data to the path that you mean",
-                name,
-            )
+        if text and (problem := abandoned_data(name, text, directory, path)):
+            self.refuse(problem, name)
         return path
 
     def resolve_addresses(self, values: dict[str, Any]) -> None:
@@ -548,7 +525,7 @@ class _Reading:
             values["servers"] = (values["server_id"],)
         if not self.problems:
             # A server that has started before ignores the list, so the list needn't contain it.
-            is_first_start = not _has_started(values["core_map_file"])
+            is_first_start = not has_started(values["core_map_file"])
             self._check_servers(values["servers"], values["server_id"], is_first_start, values["auto_join"])
             self._check_own_name(values["rpc_bind_ip"], values["servers"], is_first_start)
             if values["rpc_bind_ip"] == "0.0.0.0" and wildcard_for(host) == "::":
@@ -585,21 +562,6 @@ class _Reading:
 def _directory_of(path: str) -> str:
     """Return the absolute directory of the configuration file. Without a file name, `path` is that directory."""
     return os.path.abspath(os.path.dirname(path))
-
-
-def _has_started(core_map_file: str | None) -> bool:
-    """Return True if the state file exists, so a server has run here before. The path is None if it was invalid."""
-    return core_map_file is not None and os.path.exists(core_map_file)
-
-
-def _holds_data(path: str) -> bool:
-    """Return True if `path` is a file, a non-empty directory, or the base name of existing log segments."""
-    # A path that the system can't encode raises ValueError.
-    with suppress(OSError, ValueError):
-        if os.path.isdir(path):
-            return bool(os.listdir(path))
-        return os.path.isfile(path) or bool(glob.glob(f"{glob.escape(path)}.{'[0-9]' * 16}"))
-    return False
 
 
 def _host(server_id: str) -> str:

@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Collection
 
+from txraft.config.data_paths import data_among_messages
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import show_value
 from txraft.config_values import may_be_secret
@@ -68,9 +69,6 @@ def warnings(config: Config) -> list[str]:
     """Return a warning for each setting that works, but probably not as the user intended."""
     known = {**KEYS, **config.machine_keys}
     by_key = {name: known[name].doubt(name, text) for name, text in config.texts.items() if name in known}
-    if "log_file" in config.places and config.log_file.startswith(("/var/log/", "/dev/std")):
-        by_key["log_file"] = (
-            f"log_file={config.log_file} is for the Raft log, which holds the data and must never be rotated. For the "
-            "server's messages, use `twistd --logfile`"
-        )
-    return [*config.warnings, *(f"{config.places[name]}: {text}" for name, text in by_key.items() if text)]
+    misplaced = data_among_messages(config)
+    on_paths = [f"{misplaced}. Exclude it from logrotate, or stop the server and move the data"] if misplaced else []
+    return [*config.warnings, *on_paths, *(f"{config.places[name]}: {text}" for name, text in by_key.items() if text)]

@@ -10,7 +10,8 @@ import attrs
 import google_crc32c
 
 from txraft.config import report
-from txraft.config.disk import stored_ids
+from txraft.config.data_paths import refuse_new_data_among_messages
+from txraft.config.disk import refuse_hidden_data, stored_ids
 from txraft.config.keys import Config
 from txraft.config.plugins import check_service_keys, declared_keys, find_state_machine, service_keys_warnings
 from txraft.config.reading import load_config
@@ -86,6 +87,8 @@ def make_plan(
             "servers=127.0.0.1. `raftctl init` writes a file for several servers"
         )
     try:
+        refuse_hidden_data(config)
+        refuse_new_data_among_messages(config)
         check_service_keys(find(config.state_machine), config.machine_options)
     except ConfigError as error:
         raise CannotStart(str(error)) from None

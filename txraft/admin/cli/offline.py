@@ -15,6 +15,7 @@ from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.screen import ProgressLine
 from txraft.admin.operations.entries import call_in, packed_calls, without_secrets
 from txraft.admin.tables import printable
+from txraft.config.disk import refuse_hidden_data
 from txraft.config.keys import KEYS
 from txraft.config.reading import load_config
 from txraft.config.sources import default_file, from_environment
@@ -66,6 +67,7 @@ def find_data(options: argparse.Namespace) -> argparse.Namespace:
         with checking_usage():
             # Showing the entries doesn't require the state machine, so don't import it.
             config = load_config(path, (), lambda wanted: None)
+            refuse_hidden_data(config)
         found = {key: getattr(config, key) for key in ("data_dir", *_KEYS)}
     missing = {key: value for key, value in found.items() if getattr(options, key) is None}
     return argparse.Namespace(**vars(options) | missing)

@@ -29,7 +29,7 @@ import attrs
 from txraft.admin.cli.failing import NAMED_PATIENCE_S, CannotRecover, Fault, failing_entries, wait, without
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server
-from txraft.config.disk import make_store
+from txraft.config.disk import make_store, refuse_hidden_data
 from txraft.config.embedded import machine_overrides
 from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine, id_of
@@ -113,6 +113,7 @@ def run(options: argparse.Namespace) -> int:
             config = load_config(path, (), lambda wanted: None)
         else:
             config = load_config(path, embedded, lambda wanted: str(find(wanted).name))
+        refuse_hidden_data(config)
         texts = filter(None, map(str.strip, options.members.split(",")))
         members = [format_address(*parse_address(text, config.rpc_port)) for text in texts]
     return _recover(config, members, find(config.state_machine), options.skip_failing)
