@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import sys
 
 import pytest
 
@@ -86,6 +87,18 @@ def test_set_is_a_deliberate_choice(plan, tmp_path):
 def test_a_variable_does_not_hide_a_directory_that_an_earlier_release_took_literally(plan, tmp_path):
     give_state(tmp_path / "$HOME/raft.state")
     assert "hides the data" in refusal(plan, "data_dir=${UNSET:-$HOME}", TXRAFT_DATA_DIR="new")
+
+
+@pytest.mark.full
+@pytest.mark.process
+def test_an_embedded_server_refuses_too(tmp_path):
+    give_state(tmp_path / "data/raft.state")
+    (tmp_path / "raft.conf").write_text("servers=127.0.0.1\ndata_dir=data")
+    program = (
+        "from txraft import serve\nfrom txraft.config.plugins import find_state_machine\n"
+        "with serve('raft.conf', find_state_machine('kv')): pass"
+    )
+    assert "hides the data" in run(["env", "TXRAFT_DATA_DIR=new", sys.executable, "-c", program], tmp_path).stderr
 
 
 # -- places for messages
