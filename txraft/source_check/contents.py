@@ -1,7 +1,7 @@
 """
-Infers the classes of what plain objects hold, since they have no annotations to say so.
+Infers what the objects and containers in the state hold, where no annotations say so.
 
-The initial values show some of those classes, and the commands' assignments show the rest. A method may read an
+The initial values show some of that, and the commands' assignments show the rest. A method may read an
 attribute before the interpreter has seen any assignment to it, so the check is repeated until it learns nothing new.
 """
 
@@ -12,13 +12,28 @@ import enum
 import types
 from collections import abc, defaultdict
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, TypeVar
 
-from txraft.source_check.names import attributes_of
+from txraft.source_check.names import attributes_of, value_of
 from txraft.source_check.source import Project
-from txraft.source_check.values import ITEM, KEY, MUTABLE, SHAPE, State, Value, items_in
+from txraft.source_check.values import (
+    ITEM,
+    KEY,
+    MUTABLE,
+    NONE,
+    NOTHING,
+    SHAPE,
+    State,
+    Value,
+    Variable,
+    as_constant,
+    items_in,
+    merge,
+)
 from txraft.util.fields import is_record
 
+_T = TypeVar("_T")
+_MAX_ROUNDS = 5
 _MAX_DEPTH = 6
 _MAX_OBJECTS = 2000
 """How many objects of an initial value are inspected."""
@@ -26,15 +41,20 @@ _MAX_OBJECTS = 2000
 
 class Contents:
     """
-    The classes of the values that have been stored in each place of the state.
+    What has been stored in each place of the state, merged into one value without labels or fields.
 
-    :param assigned_in: returns the attributes that the methods of a plain class assign on `self`.
+    :ivar classes: the user's classes whose objects have been stored.
+    :ivar places: the place of each object in the initial values, by its `id`.
     """
 
-    def __init__(self, project: Project, assigned_in: Callable[[type], Collection[str]]) -> None:
+    def __init__(self, project: Project, assigned_in: Callable[[type], Collection[str]] = lambda kind: ()) -> None:
+        """:param assigned_in: returns the attributes that the methods of a plain class assign on `self`."""
         self._project, self._assigned_in = project, assigned_in
-        self._kinds: defaultdict[object, dict[type, Any]] = defaultdict(dict)  # The best annotation for each class.
-        self._answers: dict[object, Any] = {}  # The first result of `kind_at` for each place, in this round.
+        self.classes: dict[type, None] = {}
+        self.places: dict[int, State] = {}
+        self._values: dict[object, Value] = {}
+        self._answers: dict[object, Value] = {}  # The first result of `at` for each place, in this round.
+        self._class_count = 0  # At the start of this round.
 
     def is_plain(self, kind: Any) -> bool:
         """Return whether a class is the user's, and is neither a record nor a machine."""
@@ -42,37 +62,46 @@ class Contents:
             return False
         return not (is_record(kind) or hasattr(kind, "wake_at") or issubclass(kind, enum.Enum | tuple | BaseException))
 
-    def plain_classes(self) -> list[type]:
-        """Return the plain classes whose objects have been stored."""
-        return [*dict.fromkeys(kind for kinds in self._kinds.values() for kind in kinds if self.is_plain(kind))]
-
     def is_field(self, kind: type, name: str) -> bool:
         """Return whether the objects of a plain class have their own attribute of this name."""
-        return name in self._assigned_in(kind) or (kind, name, 0) in self._kinds
+        return name in self._assigned_in(kind) or (kind, name, 0) in self._values
 
-    def kind_at(self, place: State) -> Any:
-        """Return the class or annotation of the values in a place. None if it is unknown, or if they differ."""
-        kind = self._common(key := (place.owner, place.name, place.depth))
-        self._answers.setdefault(key, kind)
-        return kind
+    def at(self, place: State) -> Value:
+        """Return what all values in a place have in common."""
+        found = self._values.get(key := (place.owner, place.name, place.depth), NOTHING)
+        self._answers.setdefault(key, found)
+        return NOTHING if found.kind is object else found
 
-    def end_round(self) -> bool:
-        """Return whether `kind_at` would now answer differently than it has since the last call."""
+    def subclasses_of(self, kind: type) -> list[type]:
+        return [each for each in self.classes if kind in each.__mro__[1:]]
+
+    def settled(self, interpret: Callable[[], _T]) -> _T:
+        """Call `interpret` until it learns nothing new, and return its last result."""
+        for _ in range(_MAX_ROUNDS):
+            result = interpret()
+            if not self._end_round():
+                break
+        return result
+
+    def _end_round(self) -> bool:
+        """Return whether anything has been learned too late for a lookup since the last call."""
         answers, self._answers = self._answers, {}
-        return any(self._common(key) != kind for key, kind in answers.items())
-
-    def _common(self, key: object) -> Any:
-        kinds = self._kinds.get(key, {})
-        if len(kinds) <= 1:
-            return next(iter(kinds.values()), None)
-        bases = (base for base in next(iter(kinds)).__mro__ if all(base in each.__mro__ for each in kinds))
-        return next(filter(self.is_plain, bases), None)
+        late, self._class_count = [*self.classes][self._class_count :], len(self.classes)
+        is_stale = any(self._values.get(key, NOTHING).signature() != it.signature() for key, it in answers.items())
+        return is_stale or any(self.is_plain(base) for each in late for base in each.__mro__[1:])
 
     def _add(self, place: State, value: Value) -> None:
+        self.classes.update((each, None) for each in (value.type, place.owner) if self.is_plain(each))
+        # An attribute may share a container with a variable, such as the default of the constructor's parameter.
+        shared = value.place if type(value.place) is Variable and value.is_a(*MUTABLE) and not place.depth else None
+        callees = (*(each for each in value.callees if not each.is_guess),)
+        new = Value(frozenset(filter(None, [shared])), value.kind, place=shared, callees=callees, name=value.name)
+        new = as_constant(value) or new
         for owner in getattr(place.owner, "__mro__", ()):
-            kinds = self._kinds[owner, place.name, place.depth]
-            if value.type not in (None, types.NoneType) and kinds.get(value.type, value.type) is value.type:
-                kinds[value.type] = value.kind
+            old = self._values.get(key := (owner, place.name, place.depth), new)
+            # Of two values of one class, the first provides the annotation.
+            found = merge([new, old] if old.kind is old.type else [old, new])
+            self._values[key] = Value(kind=object) if old.type and new.type and not found.type else found
 
     def add(self, place: State, value: Value, is_named: bool = False, depth: int = _MAX_DEPTH) -> None:
         """
@@ -95,11 +124,12 @@ class Contents:
         waiting: list[tuple[State, Any]] = [(attribute, initial)]
         seen: set[int] = set()
         for place, live in waiting:
-            self._add(place, Value(kind=(kind := type(live))))
+            self._add(place, NONE if live is None else value_of(self._project, live)._replace(truth=True))
             if id(live) in seen or len(seen) >= _MAX_OBJECTS:
                 continue
             seen.add(id(live))
-            if self.is_plain(kind) or is_record(kind):
+            if self.is_plain(kind := type(live)) or is_record(kind):
+                self.places[id(live)] = place
                 waiting += ((State(kind, name), each) for name, each in (attributes_of(live) | _slots_in(live)).items())
             elif issubclass(kind, abc.Collection) and kind is not tuple:
                 waiting += ((place.inner, each) for each in items_in(live))

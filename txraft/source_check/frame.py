@@ -94,6 +94,7 @@ class Effects:
     """
 
     matters: bool = False
+    changes_variable: bool = False
     change_count: int = 0
     accidents: list[Finding] = attrs.Factory(list)
     losses: list[Finding] = attrs.Factory(list)
@@ -178,13 +179,13 @@ class Frame(abstract.ABC):
         if store.how in APPENDING and store.value is not None:
             # Each item may have a list of its own, as in `self.inboxes[user].append(text)`.
             order |= recast(store.value.all_labels() & self.run.items - target.own_labels, Cause.ORDER)
-        if self.run.contents and target.is_a(OrderedDict) and store.how in ("=", "setdefault", "move_to_end"):
+        if self.run.stores_objects and target.is_a(OrderedDict) and store.how in ("=", "setdefault", "move_to_end"):
             order |= recast(store.key.all_labels() & self.run.items - target.own_labels, Cause.ORDER)
         if type(target.place) is State:
             self._change_state(target, node, store, order)
             self._note_stored(target, store)
         elif type(target.place) is Variable and not self.is_accepted and self.run.mode is not Mode.SETUP:
-            write = self._kind_of_write(target.place, store)
+            write, self.effects.changes_variable = self._kind_of_write(target.place, store), True
             self.run.ledger.writes.setdefault(target.place, {}).setdefault(write, set()).add(self.site)
             is_new = store.how == "replace" and store.value and target.place not in store.value.all_labels()
             if is_new or store.how == "clear":
@@ -226,7 +227,7 @@ class Frame(abstract.ABC):
         if self.run.mode in (Mode.QUERY, Mode.LEADER) and not self.is_accepted:
             entry, why = self.run.entry
             subject = "" if entry == self.title else f"is called by {entry}, which "
-            is_plain = self.run.contents and self.run.contents.is_plain(target.place.owner)
+            is_plain = self.is_plain(Value(kind=target.place.owner))
             self.run.ledger.add(Finding(self.site, subject + why.format(text) + (_CACHE if is_plain else "")))
         elif self.run.mode is Mode.COMMAND:
             self.run.ledger.changed.add(target.place)
@@ -304,7 +305,9 @@ class Frame(abstract.ABC):
             self._replace(target._replace(labels=owner.labels), node, value, value_node)
         if owner.fields is not None and type(target.place) is not State:
             owner.fields[name] = self._assigned(value)
-        if self.run.contents and self.is_plain(owner):
+        elif owner.fields and owner.fields.get(name, NOTHING).place:
+            del owner.fields[name]
+        if self.run.contents and self.run.contents.is_plain(owner.type):
             self.run.contents.add(State(owner.type, name), value)
         models.check_assigned(self, owner, name)
 
@@ -343,20 +346,20 @@ class Frame(abstract.ABC):
 
     def is_plain(self, value: Value) -> bool:
         """Return whether a value is an object of a plain class, and the machine may store such objects."""
-        return self.run.contents is not None and self.run.contents.is_plain(value.type)
+        return self.run.stores_objects and self.run.contents is not None and self.run.contents.is_plain(value.type)
 
     def call_special(self, owner: Value, name: str, *arguments: Value) -> Value | None:
-        """Call a special method of a plain object, such as `__getitem__`. Return None if the user hasn't written it."""
-        if not (self.is_plain(owner) and (method := self.attribute(owner, name)).callees):
+        """Call a special method, such as `__getitem__`. Return None if the user hasn't written it."""
+        if type(getattr(owner.type, name, None)) is not types.FunctionType:
+            return None
+        if not (method := self.attribute(owner, name)).callees:
             return None
         return self.call(method, Arguments(None, [*arguments], {}), is_repeated=type(owner.place) is not State)
 
     def text_of(self, value: Value, *methods: str) -> Labels:
         """Return the labels of a plain object's text. `methods` are tried in this order, such as `__str__` first."""
-        if not self.is_plain(value):
-            return NO_LABELS
-        name = next((each for each in methods if member_of(value.type, each)[0] is not object), "")
-        if not name and not value.type.__subclasses__():
+        name = next((each for each in methods if value.type and member_of(value.type, each)[0] is not object), "")
+        if not name and self.is_plain(value) and not value.type.__subclasses__():
             return self.origin(Cause.ADDRESS, f"the default repr of {value.type.__name__}")
         return (self.call_special(value, name) or NOTHING).labels
 
@@ -383,8 +386,9 @@ class Frame(abstract.ABC):
             sample = merge(real)
             found = found._replace(kind=found.kind or sample.kind, live=sample.live, callees=sample.callees)
             found = found._replace(flaw=sample.flaw)
-        if self.run.contents and type(owner.place) is State and not (kind or found.kind):
-            kind = self.run.contents.kind_at(owner.place.inner)
+        if self.run.contents and type(owner.place) is State and not kind:
+            held = self.run.contents.at(owner.place.inner)
+            found = found._replace(kind=(found.kind or held.kind) if key in fields else (held.kind or found.kind))
         return within(owner, found._replace(kind=kind or found.kind, truth=None), key)
 
     def element(self, values: Value) -> Value:

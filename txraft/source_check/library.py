@@ -65,7 +65,8 @@ _SEQUENCES = {"builtins.list": list, "builtins.tuple": tuple, "collections.deque
     ("builtins.iter", "builtins.reversed", "itertools.chain", "itertools.cycle"), abc.Iterator
 )
 _DICTS = {"dict": dict, "collections.OrderedDict": OrderedDict, "collections.Counter": Counter}
-_SPECIAL_METHODS = {"builtins.hash": "__hash__", "builtins.len": "__len__"}
+_SPECIAL_METHODS = {f"builtins.{it}": f"__{it}__" for it in ("abs", "bool", "float", "hash", "int", "len", "next")}
+_COMPARES = re.compile(r"builtins\.(sorted|min|max)|heapq\.\w+|bisect\.insort\w*").fullmatch
 _TEXT_METHODS = {"builtins.str": ("__str__", "__repr__"), "builtins.repr": ("__repr__",)}
 _CALLERS = "builtins.", "functools.", "itertools.", "heapq.", "re."
 """The modules whose functions immediately call a function that they get."""
@@ -73,7 +74,6 @@ _CHANGE_ARGUMENT = re.compile(r"heapq\.heap(push|pop|ify|replace|pushpop)|bisect
 
 _CHANGING = {*APPENDING, *REMOVING, "add", "reverse", "rotate", "setdefault", "sort", "subtract", "update"}
 _CHANGING |= {"difference_update", "intersection_update", "symmetric_difference_update"}
-_NO_HANDLERS = {"chunks", "digest", "image", "query", "restore", "restoring", "snapshot"}
 _SET_OPERATIONS = {"difference", "intersection", "symmetric_difference", "union"}
 
 
@@ -94,8 +94,10 @@ def call_function(frame: Frame, name: str, call: Arguments) -> Value:
     if name in ("builtins.open", "io.open") or name.endswith(".connect"):
         return Value(fields={})
     results = _callbacks(frame, call) if name.startswith(_CALLERS) else []
+    for item in [frame.element(call.first), *call.arguments] if _COMPARES(name) and "key" not in call.keywords else ():
+        results += filter(None, [frame.call_special(item, "__lt__", item)])
     if _CHANGE_ARGUMENT(name):
-        item = call.arguments[1].plus(labels) if len(call.arguments) > 1 else Value(labels)
+        item = call.arguments[1].plus(labels | labels_of(results)) if len(call.arguments) > 1 else Value(labels)
         item = item.mapped(lambda labels: without(labels, Cause.ORDER))
         frame.change(call.first, call.source(0), Store("pop" if "pop" in name else "add", item, call.source(1)))
     if name == "random.Random":
@@ -152,15 +154,6 @@ def _reflect(frame: Frame, name: str, call: Arguments) -> Value | None:
     """Handle the functions that inspect an object."""
     first = call.first
     match name.removeprefix("builtins."), call.source(1):
-        case "getattr", ast.Constant(str(attribute)):
-            return merge([frame.attribute(first, attribute), *call.arguments[2:]])
-        case "getattr", _ if (prefix := _prefix_of(call.source(1))) or frame.run.follows_any_method:
-            names = {each for base in getattr(first.type, "__mro__", ()) for each in vars(base)}
-            names -= _NO_HANDLERS
-            found = (
-                frame.attribute(first, each) for each in sorted(names) if each.startswith(prefix) and "__" not in each
-            )
-            return Value(call.arguments[1].labels, callees=merge(found).callees)
         case "setattr" | "object.__setattr__", attribute if len(call.arguments) == 3:
             frame.set_attribute(first, str(getattr(attribute, "value", "?")), call.arguments[2], call.source(0))
             return NOTHING
@@ -171,21 +164,11 @@ def _reflect(frame: Frame, name: str, call: Arguments) -> Value | None:
         case "isinstance", _ if first.truth and first.live is UNKNOWN:
             # An argument was passed instead of a default such as None.
             return Value(truth=True)
-        case "getattr", _:
-            return Value(first.labels | labels_of(call.arguments[1:]))
         case "isinstance" | "callable" | "hasattr" | "id", _:
             return NOTHING
         case "typing.cast" | "builtins.mappingproxy" | "mappingproxy" | "types.MappingProxyType", _:
             return merge(call.arguments[-1:])
     return None
-
-
-def _prefix_of(name: ast.expr) -> str:
-    """Return the constant start of a computed name, such as `f"do_{verb}"`."""
-    match name:
-        case ast.JoinedStr([ast.Constant(str(prefix)), *_]) | ast.BinOp(ast.Constant(str(prefix))):
-            return prefix.partition("%")[0]
-    return ""
 
 
 def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> Value | None:

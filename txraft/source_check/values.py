@@ -8,6 +8,7 @@ import enum
 import functools
 import inspect
 import itertools
+import sys
 import types
 import typing
 from collections import Counter, abc, defaultdict, deque
@@ -126,7 +127,7 @@ MUTABLE = abc.MutableSequence, abc.MutableMapping, abc.MutableSet
 
 _MAX_DEPTH = 5
 _MAX_SAMPLES = 100
-_SCALARS = bool, int, float, str, bytes, types.NoneType
+SCALARS = bool, int, float, str, bytes, types.NoneType
 
 
 class Value(msgspec.Struct, frozen=True):
@@ -199,21 +200,27 @@ class Value(msgspec.Struct, frozen=True):
             fields = (*((key, each.signature(depth - 1)) for key, each in fields.items()),)
         else:
             fields = None
-        live = self.live if type(self.live) in _SCALARS else id(self.live)
+        live = self.live if type(self.live) in SCALARS else id(self.live)
         callees = (*(each.function.node for each in self.callees),)
         return self.labels, repr(self.kind), live, self.place, fields, callees, self.name, self.truth, self.flaw
 
 
+class Classes(tuple[type, ...]):
+    """The `live` of a value that is one of several classes, such as an item of a table."""
+
+
 class Callee(NamedTuple):
-    """A function, the arguments that are bound to it, and whether a decorator caches its results."""
+    """A function, its bound arguments, and whether a decorator caches its results. For `is_guess`, see `dispatch`."""
 
     function: Function
     bound: tuple[Value, ...] = ()
     is_cached: bool = False
+    is_guess: bool = False
 
 
 NOTHING = Value()
 NONE = Value(kind=types.NoneType, truth=False)
+NOW = Value(frozenset([TIME]), truth=True)
 
 
 class Arguments(NamedTuple):
@@ -260,6 +267,16 @@ class Store(NamedTuple):
     node: Any = None
     key: Value = NOTHING
     key_node: Any = None
+
+
+def as_constant(value: Value) -> Value | None:
+    """Return a value as a literal without labels, if it is None or a number or string that all servers agree on."""
+    is_known = value.truth is not None or type(value.place) is Variable
+    if not is_known or any(type(each) is Origin for each in value.labels):
+        return None
+    if type(value.live) in SCALARS:
+        return Value(kind=type(value.live), live=value.live, truth=bool(value.live))
+    return NONE if value.kind is types.NoneType and value.truth is False else None
 
 
 def is_sorted(value: Value) -> bool:
@@ -314,8 +331,12 @@ def _merge(one: Value, other: Value, depth: int) -> Value:
         )
     return Value(
         one.labels | other.labels,
-        one.kind if is_alike else None,
-        one.live if one.live is other.live or other.kind is types.NoneType else UNKNOWN,
+        one.kind if is_alike else _common_base(one.type, other.type),
+        one.live
+        if one.live is other.live or other.kind is types.NoneType
+        else UNKNOWN
+        if one.kind or one.live is UNKNOWN
+        else _either_class(one, other),
         one.place or other.place,
         fields,
         (*{each.function.node: each for each in (*one.callees, *other.callees)}.values(),),
@@ -323,6 +344,19 @@ def _merge(one: Value, other: Value, depth: int) -> Value:
         one.truth if one.truth == other.truth else None,
         one.flaw if other.flaw or other.kind is types.NoneType else None,
     )
+
+
+def _either_class(*values: Value) -> Any:
+    """Return the user's classes that these values are, or `UNKNOWN` if one of the values is something else."""
+    found = [it for each in values for it in (each.live if type(each.live) is Classes else [each.live])]
+    is_known = all(issubclass(type(each), type) for each in found) and not any(each.name for each in values)
+    return Classes(dict.fromkeys(found)) if is_known else UNKNOWN
+
+
+def _common_base(one: Any, other: Any) -> Any:
+    """Return the nearest base of two classes, unless it is one of Python's."""
+    bases = (each for each in getattr(one, "__mro__", ()) if each in getattr(other, "__mro__", ()))
+    return next((each for each in bases if each.__module__.partition(".")[0] not in sys.stdlib_module_names), None)
 
 
 def _vagueness(value: Value) -> int:
