@@ -28,7 +28,7 @@ class Link:
     def __init__(self):
         self.data, self.why_lost = b"", None
 
-    def made(self, write, abort):
+    def made(self, write, abort, socket=None):
         write(b"request")
 
     def received(self, data):

@@ -2,9 +2,12 @@
 
 import contextlib
 import os
+import pathlib
+import select
 import shutil
 import socket
 import struct
+import subprocess
 import sys
 
 import pytest
@@ -12,7 +15,8 @@ import pytest
 from tests.support.accounts import NOBODY, needs_second_account, socket_of
 from tests.support.processes import ROOT, run, wait_until
 from tests.support.systems import needs_linux
-from txraft.net.accounts import can_name_peers, peer_uid
+from txraft.net.accounts import can_name_peers
+from txraft.net.socket_owners import dialled_uid, peer_uid
 
 pytestmark = needs_linux("sock_diag")
 
@@ -81,6 +85,50 @@ def test_a_reset_connection_does_not_get_the_account_that_reuses_its_addresses()
             assert peer_uid(accepted, address) is None
 
 
+@pytest.fixture
+def dial():
+    """Return a function that dials a listener of `UID`, and returns the client and the listener."""
+
+    def dial(listens="127.0.0.1", dials="127.0.0.1"):
+        try:
+            port = stack.enter_context(socket_of(UID, socket.AF_INET6 if ":" in listens else socket.AF_INET))
+            port.bind((listens, 0))
+        except OSError:
+            pytest.skip("no IPv6")
+        port.listen()
+        return stack.enter_context(socket.create_connection((dials, port.getsockname()[1]))), port
+
+    with contextlib.ExitStack() as stack:
+        yield dial
+
+
+@pytest.mark.parametrize(
+    ("listens", "dials"),
+    [
+        ("127.0.0.1", "127.0.0.1"),
+        ("127.0.0.7", "127.0.0.7"),
+        ("::1", "::1"),
+        ("127.0.0.1", "::ffff:127.0.0.1"),
+        ("::ffff:127.0.0.1", "127.0.0.1"),
+    ],
+)
+def test_a_dialled_socket_belongs_to_its_listener_and_then_to_the_account_that_accepts_it(dial, listens, dials):
+    client, port = dial(listens, dials)
+    assert dialled_uid(client) == UID
+    with port.accept()[0]:
+        assert dialled_uid(client) == os.geteuid()
+
+
+@pytest.mark.parametrize("linger", [(0, 0), (1, 0)], ids=["closed", "reset"])
+def test_a_dialled_socket_that_has_gone_is_not_mistaken_for_its_listener_or_for_nat(dial, linger):
+    client, port = dial()
+    with port.accept()[0] as accepted:
+        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", *linger))
+    assert select.select([client], [], [], 30)[0]
+    with pytest.raises(OSError, match=r"has closed the connection|not connected"):
+        dialled_uid(client)
+
+
 def test_this_system_names_peers():
     assert can_name_peers()
 
@@ -100,17 +148,95 @@ def test_a_user_namespace_names_peers_unless_all_look_like_the_server(options, e
     assert in_namespace(options, "from txraft.net.accounts import *; print(can_name_peers())") == expected
 
 
+MAPPED = """
+import os, sys
+from txraft.net.accounts import can_name_peers
+print(flush=True)
+uid = int(input())
+print(can_name_peers(), end=" ")
+os.seteuid(uid)
+print(can_name_peers())
+"""
+
+
+@pytest.mark.full
+@pytest.mark.process
+@needs_second_account
+@pytest.mark.parametrize(
+    ("uid_map", "uid", "expected"),
+    [
+        (f"0 0 1\n{NOBODY} {NOBODY} 1", NOBODY, "True False"),  # systemd's User=nobody with PrivateUsers=yes
+        ("0 0 1\n1000 1000 1", 1000, "True True"),
+        ("0 0 1\n1 1 4294967294", NOBODY, "True True"),
+    ],
+)
+def test_nobody_cannot_name_peers_if_any_account_is_unmapped(uid_map, uid, expected):
+    in_namespace(["--user"], "")
+    command = "unshare", "--user", "--keep-caps", sys.executable, "-c", MAPPED
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT) as child:
+        child.stdout.readline()
+        pathlib.Path(f"/proc/{child.pid}/uid_map").write_text(uid_map)
+        assert child.communicate(str(uid), 60)[0].strip() == expected
+
+
+HIDDEN = """
+import os, socket, struct
+from twisted.internet import defer, endpoints, protocol, task
+from tests.support.accounts import NOBODY, socket_of
+from txraft.net.accounts import OwnAccountEndpoint
+
+assert os.system("ip link set lo up && ip link add v0 type veth peer name v1") == 0
+
+class Hiding:
+    def connect(self, factory):
+        return self.endpoint.connect(factory).addCallback(self.hide)
+
+    def hide(self, connected):
+        self.accepted = accepted = self.port.accept()[0]
+        os.fchown(accepted.fileno(), NOBODY, -1)
+        if self.discards:
+            accepted.send(b"a forged answer")
+        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"v0")
+        if self.discards:
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            accepted.close()
+        return connected
+
+async def main(reactor):
+    for discards in False, True:
+        hiding = Hiding()
+        hiding.port, hiding.discards = socket.create_server(("127.0.0.1", 0)), discards
+        hiding.endpoint = endpoints.TCP4ClientEndpoint(reactor, *hiding.port.getsockname())
+        try:
+            await OwnAccountEndpoint(hiding).connect(protocol.Factory.forProtocol(protocol.Protocol))
+        except PermissionError as error:
+            print(str(error).partition(" listens")[0])
+
+task.react(main)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.process
+@needs_second_account
+@pytest.mark.skipif(not shutil.which("ip"), reason="needs ip")
+def test_a_dialled_socket_that_hides_behind_another_interface_is_not_mistaken_for_nat():
+    assert in_namespace(["--net"], HIDDEN).splitlines() == ["the account nobody", "an unknown account"]
+
+
 REDIRECTED = """
 import os, socket
 from tests.support.accounts import NOBODY, socket_of
-from txraft.net.accounts import peer_uid
+from txraft.net.socket_owners import dialled_uid, peer_uid
 
 assert os.system("ip link set lo up") == 0
 for host, family, tool in ("127.0.0.1", socket.AF_INET, "iptables"), ("::1", socket.AF_INET6, "ip6tables"):
     if os.system(f"{tool} -t nat -A OUTPUT -p tcp --dport 80 -j REDIRECT --to-ports 8080") == 0:
         port, client = socket.create_server((host, 8080), family=family), socket_of(NOBODY, family)
         client.connect((host, 80))
-        print(peer_uid(*port.accept()))
+        accepted = port.accept()
+        print(peer_uid(*accepted))
+        assert dialled_uid(client) is None
 """
 
 

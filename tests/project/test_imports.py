@@ -44,6 +44,7 @@ RULES = {
     "net": "__version__ core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.lookups": "util.green",
+    "net.socket_owners": "net.addresses util.system",
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ core errors formats.sentences interfaces machine_extras reason_codes seams sessions util",
     "deploy": "core errors formats.sentences interfaces machine_extras node reason_codes seams sessions user_code util",
@@ -55,7 +56,8 @@ RULES = {
     "config_values": "errors net.addresses util.durations",
     "frontend": "config_values errors interfaces net.accounts net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
-    "client": "call_signatures errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
+    "client": "call_signatures errors net.addresses net.client_tls net.lookups net.socket_owners net.tcp net.tls "
+    "typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.durations util.exports "
     "util.green util.home_loop util.real_time util.signals",
     "client.embedded": "client deploy.raft_node errors frontend machine_extras net.addresses node typed.calls util",

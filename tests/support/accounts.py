@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import os
 import socket
+from collections.abc import Iterator
 
 import pytest
 
@@ -20,14 +21,21 @@ AS_NOBODY = (
 needs_second_account = pytest.mark.skipif(not IS_LINUX or os.geteuid() != 0, reason="needs root, on Linux")
 
 
-def socket_of(uid: int, family: int = socket.AF_INET) -> socket.socket:
-    """Return a new TCP socket that belongs to `uid`. Unlike `seteuid`, `setfsuid` doesn't affect other threads."""
+@contextlib.contextmanager
+def as_account(uid: int) -> Iterator[None]:
+    """Make new sockets belong to `uid`. Unlike `seteuid`, `setfsuid` doesn't affect other threads."""
     libc = ctypes.CDLL(None)
     before = libc.setfsuid(uid)
     try:
-        made = socket.socket(family)
+        yield
     finally:
         libc.setfsuid(before)
+
+
+def socket_of(uid: int, family: int = socket.AF_INET) -> socket.socket:
+    """Return a new TCP socket that belongs to `uid`."""
+    with as_account(uid):
+        made = socket.socket(family)
     made.settimeout(30)
     return made
 

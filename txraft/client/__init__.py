@@ -13,6 +13,7 @@ Clients of typed state machines.
 - `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs. Its threads share a `blocking_connection`.
 - `blocking_pool`: additional blocking connections, for a machine's helpers.
 - `aio`: `AsyncClient`, for asyncio. `deferred`: `DeferredClient`, for Twisted. They share `driver`.
+- `port_accounts`: withholds the password from a loopback port that a different account has taken.
 - `remote`: `Remote`, through which a machine's helpers use any of these clients.
 - `background`: the thread that renews a client's leases, so that the program is free to block.
 - `stale_queries`: `stale`, for queries that one server answers without asking the leader.

@@ -215,7 +215,7 @@ class _Connection(asyncio.BufferedProtocol):
 
     # The transports of uvloop aren't subclasses of asyncio's.
     def connection_made(self, transport: Any) -> None:
-        self._link.made(transport.write, transport.abort)
+        self._link.made(transport.write, transport.abort, transport.get_extra_info("socket"))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._link.lost(str(error or SERVER_CLOSED), error)

@@ -219,7 +219,7 @@ class Background:
 
         def link_up(made: _Connection) -> None:
             self._connections[made.socket.fileno()] = made
-            link.made(made.write, partial(abort, made))
+            link.made(made.write, partial(abort, made), made.socket)
 
         def abort(made: _Connection) -> None:
             self._connections.pop(made.socket.fileno(), None)

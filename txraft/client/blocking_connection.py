@@ -25,6 +25,7 @@ from txraft.client.calls import Goodbye, margin_s
 from txraft.client.connection import CONNECT_S, SERVER_CLOSED, SILENCE_S
 from txraft.client.deadlines import Timed
 from txraft.client.driver import begin
+from txraft.client.port_accounts import check_port
 from txraft.client.protocol import ClientProtocol, ClientSettings, Ready
 from txraft.client.scout import Scout
 from txraft.errors import OutcomeUnknown, Unavailable
@@ -508,6 +509,7 @@ class _Dialling:
         self.socket: socket.socket | None = None
         self.error: Exception | None = None
         self._server, self._tls, self._turn = server, client.tls, next(client._turns)
+        self._settings = client.settings
         self._timeout_s = min([call.timeout_s for call in client.protocol.calls.by_id.values()], default=CONNECT_S)
         self.start()
 
@@ -549,6 +551,7 @@ class _Dialling:
             connection = self._tls.wrap_socket(connection)
         self._closing = weakref.finalize(self, connection.close)
         self._closing.atexit = False
+        check_port(self._settings, self._server, connection)
         self.socket = connection
         return connection
 

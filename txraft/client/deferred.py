@@ -179,7 +179,8 @@ class _Connection(Protocol):
 
     def connectionMade(self) -> None:
         tune(self.transport)
-        self._link.made(partial(write_now, self.transport), self.transport.abortConnection)
+        transport = self.transport
+        self._link.made(partial(write_now, transport), transport.abortConnection, getattr(transport, "socket", None))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._link.lost(why_lost(reason), reason.value)

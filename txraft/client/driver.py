@@ -15,6 +15,7 @@ from typing import Any, Protocol, cast
 
 from txraft.client.calls import COMMAND, QUERY, WATCH, Goodbye, Narrow, margin_s
 from txraft.client.deadlines import Timed
+from txraft.client.port_accounts import check_port
 from txraft.client.protocol import ClientProtocol, ClientSettings, Ready
 from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
@@ -114,19 +115,27 @@ class Link:
     One connection or connection attempt. The event loop's transport code reports events by calling its methods.
 
     :ivar abort: closes the connection, or cancels the attempt, immediately.
+    :ivar server: the host and port that are dialled.
     :ivar turn: selects the address to try first; see `rotate_addresses`.
     :ivar scout: receives this link's events until it becomes the driver's `link`.
     """
 
     def __init__(self, driver: Driver, scout: Scout | None = None) -> None:
         self.scout = scout
-        self.turn = 0
+        self.server, self.turn = ("", 0), 0
         self._driver = driver
         self.abort: Callable[[], object] = lambda: None
         self.write: Callable[[bytes], object] = lambda data: None
 
-    def made(self, write: Callable[[bytes], object], abort: Callable[[], object]) -> None:
-        """Report that the connection is established, and provide the functions that write to it and abort it."""
+    def made(self, write: Callable[[bytes], object], abort: Callable[[], object], socket: Any = None) -> None:
+        """Report that the connection is established. Pass functions that write to it and abort it, and its socket."""
+        try:
+            if socket is not None:
+                check_port(self._driver.settings, self.server, socket)
+        except OSError as error:
+            abort()
+            self.lost(str(error), error)
+            return
         self.write, self.abort = write, abort
         if self._driver.link is self:
             self._driver.protocol.connected(self._driver.seconds())
@@ -189,7 +198,7 @@ class Driver:
         self._scouting = Link(self)
         self.pid: int | None = os.getpid()
         self.methods = Methods(machine)
-        self.login = settings.login
+        self.settings = settings
         self.own_reads: OwnReads | None = None
         self.close_callbacks: dict[object, OnOutcome] = {}
         self._call_later = call_later
@@ -379,7 +388,7 @@ class Driver:
             self._dial(self._scouting, ready.scout.host_and_port)
 
     def _dial(self, link: Link, server: tuple[str, int]) -> None:
-        link.turn = next(self._turns)
+        link.server, link.turn = server, next(self._turns)
         self.connect(link, *server)
 
     def _wake_at(self, time: float) -> None:

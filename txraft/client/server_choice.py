@@ -24,6 +24,7 @@ from math import inf
 
 import attrs
 
+from txraft.client.port_accounts import note_answer
 from txraft.net.addresses import format_address, parse_address
 from txraft.typed.calls.wire import DEFAULT_PORT, Welcome
 
@@ -291,6 +292,7 @@ class ServerChoice:
                 self.cluster.forget(address)
             self.avoid(address, now, MIN_AVOID_S)
             return False
+        note_answer(address)
         if self.spreads and address == self.own:
             self.own = _valid_address(welcome.address) or address
         if not (self.spreads and address == self.own):

@@ -13,6 +13,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
+from txraft.net.accounts import recognize_windows
 from txraft.net.addresses import addresses_to_bind, format_address
 from txraft.net.crowds import limit_turns
 from txraft.net.open_files import LimitedFactory, Peers
@@ -69,6 +70,7 @@ class ReservedPort(Service):
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6 and not is_for_clients:
                 bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            recognize_windows(bound)
             bound.bind(address)
             bound.listen(BACKLOG)
         except OSError:

@@ -22,6 +22,7 @@ from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.logger import Logger
 
 from txraft.errors import TxraftError
+from txraft.net.accounts import recognize_windows
 from txraft.net.crowds import limit_turns
 from txraft.net.listening import BACKLOG, unchanged
 from txraft.net.open_files import LimitedFactory, Peers
@@ -92,6 +93,7 @@ class Listeners:
         # Raise the backlog from Twisted's default of 50. A second `listen` changes nothing else.
         if isinstance(port, tcp.Port):
             cast(Any, port).socket.listen(BACKLOG)
+            recognize_windows(port.socket)
         limit_turns(port)
         # A `Host`'s port already has the limits. Unwrap its factory, because TLS must see the original.
         factory = port.factory.wrappedFactory if isinstance(port.factory, LimitedFactory) else port.factory

@@ -2,18 +2,32 @@
 
 import contextlib
 import json
+import os
+import select
 import signal
 import socket
+import subprocess
 import sys
 from types import SimpleNamespace
 
 import psutil
 import pytest
 
-from tests.support.accounts import AS_NOBODY, NOBODY, exchange, needs_second_account, socket_of
-from tests.support.processes import RAFTCTL, ROOT, TWISTD, free_base_port, free_ports, run, started, wait_until
+from tests.support.accounts import AS_NOBODY, NOBODY, as_account, exchange, needs_second_account, socket_of
+from tests.support.processes import (
+    RAFTCTL,
+    ROOT,
+    TWISTD,
+    environment,
+    free_base_port,
+    free_ports,
+    run,
+    started,
+    wait_until,
+)
 from txraft.net.client_tls import make_context
 from txraft.sessions.passwords import PasswordHash
+from txraft.util.system import pwd
 
 pytestmark = [pytest.mark.process, pytest.mark.full, needs_second_account]
 
@@ -176,6 +190,117 @@ def test_a_server_of_another_account_is_told_why_and_does_not_degrade_the_cluste
     assert (server.log.count(refusal), "link from" in server.log) == (1, False)
 
 
+def listener_of(uid, port, stack, host="127.0.0.1"):
+    listener = stack.enter_context(socket_of(uid, socket.AF_INET6 if ":" in host else socket.AF_INET))
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    listener.bind((host, port))
+    listener.listen()
+    return listener
+
+
+def first_bytes(listener):
+    """Accept the next connection under the listener's account. Return what it sends first, if anything."""
+    with as_account(os.fstat(listener.fileno()).st_uid):
+        connection = listener.accept()[0]
+    with contextlib.suppress(ConnectionError), connection:
+        return connection.recv(1000)
+    return b""
+
+
+@pytest.mark.parametrize(("settings", "is_sent"), [("", False), ("accept_no_tls=yes", True)])
+def test_a_server_sends_nothing_to_a_members_port_that_another_account_has_taken(tmp_path, stack, settings, is_sent):
+    rpc_port, port, kv_port = free_ports(3)
+    listener = listener_of(NOBODY, port, stack)
+    lines = f"servers=127.0.0.1:{rpc_port},localhost:{port} rpc_port={rpc_port} kv_port={kv_port} http_server_port=off"
+    (tmp_path / "raft.conf").write_text("\n".join(f"{lines} {settings}".split()))
+    stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore"], tmp_path))
+    assert [bool(first_bytes(listener)) for _ in range(3)] == [is_sent] * 3
+    if not is_sent:
+        refusal = f"link to localhost:{port}: cannot connect: the account nobody listens on that port"
+        wait_until(lambda: refusal in (tmp_path / "output").read_text(), "the log says why")
+        listener.close()
+        listener = listener_of(0, port, stack)
+        assert f"127.0.0.1:{rpc_port}".encode() in first_bytes(listener)
+
+
+CLIENTS = """
+import asyncio, queue, random, sys
+from twisted.internet import task
+from bank import Bank
+from txraft.client import AsyncClient, DeferredClient, connect
+from txraft.client.background import Background
+from txraft.client.driver import result_of
+from txraft.client.protocol import ClientProtocol, ClientSettings
+
+login = dict(user="alice", password=sys.argv[1])
+
+async def with_asyncio(servers, timeout):
+    async with AsyncClient(Bank, servers, timeout, **login) as bank:
+        return await bank.call(Bank.balance, "ann")
+
+def with_the_lease_thread(servers, timeout):
+    settings, outcomes = ClientSettings(servers, timeout, None, tuple(login.values())), queue.Queue()
+    background = Background(settings, lambda: ClientProtocol(settings, random.Random()))
+    background.call(Bank.balance, ("ann",), timeout, outcomes.put)
+    return result_of(Bank.balance, outcomes.get())
+
+async def main(reactor):
+    for line in sys.stdin:
+        kind, servers, timeout = line.split()
+        try:
+            if kind == "blocking":
+                print(connect(Bank, servers, float(timeout), **login).balance("ann"), flush=True)
+            elif kind == "twisted":
+                print(await DeferredClient(reactor, Bank, servers, float(timeout), **login).call(Bank.balance, "ann"))
+            elif kind == "asyncio":
+                print(asyncio.run(with_asyncio(servers, float(timeout))))
+            else:
+                print(with_the_lease_thread(servers, float(timeout)))
+        except Exception as error:
+            print(repr(error))
+
+task.react(main)
+"""
+
+
+def test_no_client_sends_its_password_to_a_port_whose_account_has_changed(tmp_path, stack):
+    def bank_of(name, uid):
+        (directory := tmp_path / name).mkdir()
+        before, options = ("setpriv", "--securebits=+no_setuid_fixup"), ["--uid", str(uid), "--gid", str(uid)]
+        server = Server(directory, stack, "state_machine=bank:Bank client_port={}", before, options)
+        server.user("add", "alice", password=HASH)
+        return server
+
+    def balance(kind, *ports, timeout=30, host="127.0.0.1"):
+        print(kind, ",".join(f"{host}:{port}" for port in ports), timeout, file=program.stdin, flush=True)
+        return program.stdout.readline().strip()
+
+    kinds, stopped, other = ["blocking", "twisted", "asyncio", "leases"], bank_of("a", 1), bank_of("b", 2)
+    command, pipe = [sys.executable, "-uc", CLIENTS, PASSWORD], subprocess.PIPE
+    program = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment(ROOT / "examples/bank"))
+    stack.enter_context(program)
+    port = stopped.ports[0]
+    # The listener belongs to root, and the accepted sockets to the server's account. That isn't a change.
+    assert [balance(kind, port) for kind in kinds] == ["0"] * 4
+    stopped.process.kill()
+    stopped.process.wait()
+    listener = listener_of(NOBODY, port, stack)
+
+    refusal = f"belongs to the account nobody, and not to the account {pwd.getpwuid(1).pw_name}, which first answered"
+    for kind in kinds:
+        assert refusal in balance(kind, port, timeout=1), kind
+        assert balance(kind, port, other.ports[0]) == "0"
+    listeners = [listener]
+    with contextlib.suppress(OSError):  # The host may have no IPv6.
+        listeners.append(listener_of(NOBODY, port, stack, "::1"))
+    assert refusal in balance("blocking", port, timeout=1, host="[::1]" if listeners[1:] else "localhost")
+    program.stdin.close()
+    assert program.wait(60) == 0
+    for listener in listeners:
+        while select.select([listener], [], [], 0)[0]:
+            assert first_bytes(listener) == b""
+
+
 PLUGIN = """
 from twisted.application.internet import TCPServer
 from twisted.application.service import MultiService
@@ -232,11 +357,15 @@ def test_a_plugins_ports_are_closed_to_another_account_unless_declared_open(tmp_
     # This connection is closed by the time that the server accepts it.
     server.process.send_signal(signal.SIGSTOP)
     wait_until(lambda: psutil.Process(server.process.pid).status() == psutil.STATUS_STOPPED, "the server is stopped")
-    with socket_of(NOBODY) as connection:
-        connection.connect(("127.0.0.1", private))
-        connection.sendall(b"late")
+    for port, request in (lines, b""), (private, b"late"), (private, b"late again"):
+        with socket_of(NOBODY) as connection:
+            connection.connect(("127.0.0.1", port))
+            connection.sendall(request)
     server.process.send_signal(signal.SIGCONT)
-    wait_until(lambda: f"an unknown account may not use port {private}" in server.log, "the log says why")
+    # Each port accepts in order, and the log keeps its order too.
+    assert exchange(54321, lines, b"") + exchange(54321, private, b"")
+    wait_until(lambda: f"uid 54321 may not use port {private}" in server.log, "the log has the last refusal")
+    assert server.log.count("dropped a request") == server.log.count(f"dropped a request to port {private}: ") == 1
     assert server.log.count(REFUSAL.format(private) + "make the plugin open this port") == 1
     assert [line.split(" ", 1)[1] for line in server.log.splitlines() if " got " in line] == [
         "[Greeter,2,127.0.0.1] got b'0'"

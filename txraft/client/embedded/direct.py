@@ -57,7 +57,7 @@ class OwnPort:
 
         driver.connect = connect
         driver.protocol.home = self._address_if_ready
-        driver.own_reads = OwnReads(self._node, driver.login)
+        driver.own_reads = OwnReads(self._node, driver.settings.login)
 
     def _address_if_ready(self) -> str:
         """
