@@ -13,7 +13,7 @@ from tests.support.clients import HELLO, Client, no_probe
 from txraft.client.connection import CHECK_S, CONNECT_S, DRAIN_S, MIN_CHECK_S, REFRESH_S, SILENCE_S
 from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
-from txraft.net.trust import LOWEST_ONLY
+from txraft.net.trust import LOWEST_ONLY, MEMBERS_ONLY
 from txraft.typed.calls.wire import (
     MAX_PENDING,
     VERSION,
@@ -608,7 +608,7 @@ WRONG_PORT = " (is this its client_port? Has it reached max_clients? If the serv
         (ssl_error("WRONG_VERSION_NUMBER"), WRONG_PORT),
         (
             ssl_error("TLSV1_ALERT_INTERNAL_ERROR"),
-            ". The server refuses the certificate in tls_dir, and its log says why",
+            f". The server refuses the certificate in tls_dir, and its log says why. {MEMBERS_ONLY}",
         ),
         (
             ssl_error("TLSV1_ALERT_UNKNOWN_CA"),

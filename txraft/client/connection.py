@@ -22,7 +22,7 @@ from txraft.client.silence import SPREAD_S, WITNESS_S, Patience, Silence
 from txraft.net.addresses import parse_address
 from txraft.net.client_tls import TlsFault, tls_fault
 from txraft.net.lookups import why_no_address
-from txraft.net.trust import LOWEST_ONLY
+from txraft.net.trust import LOWEST_ONLY, MEMBERS_ONLY
 from txraft.typed.calls.wire import (
     MAX_OVERHEAD_BYTES,
     MAX_RESULT_BYTES,
@@ -68,7 +68,7 @@ _WRONG_PORT = " (is this its client_port? Has it reached max_clients? If the ser
 _TLS_ADVICE = {
     TlsFault.UNTRUSTED_SERVER: f". The files in tls_dir belong to a different cluster, or have expired. {LOWEST_ONLY}",
     TlsFault.UNTRUSTED_CLIENT: f". The server doesn't trust the authority of the certificate in tls_dir. {LOWEST_ONLY}",
-    TlsFault.REFUSED_CLIENT: ". The server refuses the certificate in tls_dir, and its log says why",
+    TlsFault.REFUSED_CLIENT: f". The server refuses the certificate in tls_dir, and its log says why. {MEMBERS_ONLY}",
     TlsFault.EXPLAINED: "",
 }
 

@@ -7,8 +7,9 @@ shared code, such as timeouts and the back-off between connection attempts. `add
 and `lookups` resolves host names. `exchanges` carries the requests of servers that want to join.
 
 `tls` encrypts both these connections and client connections, and uses `records` as the fast path for their data.
-`authority` creates the certificates, and `client_tls` provides TLS for clients that don't use Twisted. Without TLS,
-`accounts` keeps the host's other accounts away from a port, and `socket_owners` identifies them.
+`authority` creates the certificates, `trust` selects the trusted authorities, and `client_tls` provides TLS for clients
+that don't use Twisted. Without TLS, `accounts` keeps the host's other accounts away from a port, and `socket_owners`
+identifies them.
 
 - With TLS, a certificate lists the server ids that may use it. Both sides refuse a server that claims a different id,
   before they accept any message. `tls` wraps ports and endpoints, so links don't know whether they are encrypted.

@@ -43,7 +43,7 @@ from zope.interface import implementer
 
 from txraft.net.addresses import format_address
 from txraft.net.lookups import NameServerSilent, begin_lookup
-from txraft.net.trust import LOWEST_ONLY
+from txraft.net.trust import LOWEST_ONLY, MEMBERS_ONLY
 
 Arrange = Callable[[list[tuple[str, int]]], list[tuple[str, int]]]
 """A function that takes the (IP address, port) pairs of a host name, and returns them in the order to try."""
@@ -65,6 +65,7 @@ _GAVE_UP = "Or it has exited, or has stopped waiting because this process was pa
 
 _TLS_ERRORS = (
     ("unknown ca", f"The peer doesn't trust the authority of our certificate, and its log says why. {LOWEST_ONLY}"),
+    ("alert internal error", f"The peer refuses our certificate, and its log says why. {MEMBERS_ONLY}"),
     ("alert", "The peer refuses our certificate, and its log says why"),
     ("no answer", _NO_TLS),
     ("wrong version", "The peer doesn't encrypt: set tls_dir in its raft.conf"),

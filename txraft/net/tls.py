@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import datetime
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -35,13 +36,13 @@ from twisted.python.failure import Failure
 from zope.interface import implementer, providedBy
 from zope.interface.declarations import Provides
 
-from txraft.net.certificates import names_in
+from txraft.net.certificates import names_in, operator_in, server_ids_in
 from txraft.net.client_tls import own_files
 from txraft.net.connections import LinkLogger
 from txraft.net.credentials import Credentials, client_credentials, how_to_renew, read_credentials
 from txraft.net.records import QuickConnection, new_connection
 from txraft.net.refused import refused_name
-from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, write_now
+from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, describe_address, write_now
 from txraft.net.trust import LOWEST_ONLY
 from txraft.util.watched import Watched
 
@@ -165,12 +166,23 @@ class Tls:
         for connection in list(self.connections):
             if connection.factory.takes_passwords and certificate_of(connection) is None:
                 connection.abortConnection()
+        self.close_non_members()
+
+    def close_non_members(self) -> None:
+        """Close the client connections that use a removed server's certificate. Call this when the members change."""
+        for connection in list(self.connections):
+            if why := connection.why_not_member():
+                host, _ = describe_address(connection.getPeer())
+                _log.warn("link from client {host}: closed, as {why}", host=host, why=why)
+                connection.server_ids = ()
+                connection.abortConnection()
 
     def _check(
         self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int
     ) -> bool:
         """
-        OpenSSL's verify callback: raise `HandshakeFailed` if a certificate is invalid or listed in `refused.txt`.
+        OpenSSL's verify callback: raise `HandshakeFailed` if a certificate is invalid or listed in `refused.txt`, or if
+        a client presents the certificate of a server that isn't a member.
 
         A handshake that started before `use` has the old context, but is still checked against the new list.
         """
@@ -184,6 +196,13 @@ class Tls:
             and (name := refused_name(names_in(certificate.to_cryptography()), self.refused))
         ):
             raise HandshakeFailed(f"refused.txt in our tls_dir names {name}")
+        if depth == 0 and (client := connection.get_app_data()) and client.factory.admits is not None:
+            # A server can parse its own certificate, so one that only OpenSSL can parse is a client's.
+            with suppress(ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+                parsed = certificate.to_cryptography()
+                client.server_ids = () if operator_in(parsed) else server_ids_in(parsed)
+            if why := client.why_not_member():
+                raise HandshakeFailed(why)
         return True
 
     def warnings(self) -> list[str]:
@@ -207,7 +226,9 @@ class Tls:
         factory: Any = tlsProtocol.factory
         if not factory.is_mutual:
             return new_connection(self._one_way_context)
-        return new_connection(self._password_context if factory.takes_passwords else self._context)
+        connection = new_connection(self._password_context if factory.takes_passwords else self._context)
+        connection.set_app_data(tlsProtocol)
+        return connection
 
     def client_listener(
         self,
@@ -215,6 +236,7 @@ class Tls:
         needs_login: Callable[[], bool] | None = None,
         is_mutual: bool = True,
         silence_s: float = 0,
+        is_member: Callable[[str], bool] | None = None,
     ) -> IProtocolFactory:
         """
         Like `listener`, but for a client port. `factory` gets each connection only after its TLS handshake.
@@ -224,9 +246,13 @@ class Tls:
         :param is_mutual: if False, clients aren't asked for a certificate.
         :param silence_s: with `accept_plain`, treat a client that sends nothing for this long as unencrypted, since it
             may be waiting for the server's greeting. 0 means that clients always speak first.
+        :param is_member: a server's certificate counts only while this returns True for one of its ids. See
+            `close_non_members`. If it is None, `factory` must check that.
         """
         encrypted = _Encrypted(self, False, _AfterHandshake(factory, MAX_WAITING_CLIENTS, needs_login), self.reactor)
         encrypted.takes_passwords, encrypted.is_mutual = needs_login is not None, is_mutual
+        if is_member is not None:
+            encrypted.admits = lambda server_id: is_member(server_id) or (needs_login is not None and needs_login())
         return (
             _EitherFactory(factory, encrypted, MAX_WAITING_CLIENTS, self.reactor, silence_s)
             if self.accept_plain
@@ -282,6 +308,17 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
     _quick: QuickConnection | None = None
     """The fast path. None before the handshake is complete, and again once a later write has fallen back to Twisted."""
     _is_established = False
+    server_ids: Sequence[str] = ()
+    """On a client port, the ids in the client's certificate if that is a server's."""
+
+    def why_not_member(self) -> str:
+        """Return why the client's certificate is refused, if it is that of a server that isn't a member; else ""."""
+        if not self.server_ids or self.factory.admits is None or any(map(self.factory.admits, self.server_ids)):
+            return ""
+        return (
+            f"its certificate belongs to the server {self.server_ids[0]!r}, which isn't a member as far as this server "
+            "knows. Unless that server is joining, use a certificate from `raftctl certs --client NAME`"
+        )
 
     def makeConnection(self, transport: Any) -> None:
         self.factory.tls.connections[self] = None
@@ -326,6 +363,7 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.factory.tls.connections.pop(self, None)
+        self.getHandle().set_app_data(None)  # Avoids a reference cycle.
         self._quick = None
         if self._timeout is not None and self._timeout.active():
             self._timeout.cancel()
@@ -351,9 +389,11 @@ class _Encrypted(TLSMemoryBIOFactory):
 
     :ivar when_refused: called if the peer closes a connection before the TLS handshake is complete.
     :ivar takes_passwords: whether clients may complete the handshake without a certificate.
+    :ivar admits: on a client port, returns whether the certificate of the server with this id is accepted now.
     """
 
     protocol = _EncryptedConnection
+    admits: Callable[[str], bool] | None = None
     takes_passwords = False
     is_mutual = True
 

@@ -18,6 +18,7 @@ from typing import Any
 WAY_BACK = "to trust all certificates under the root, leave only the root in ca.pem"
 LOWEST_ONLY = f"If ca.pem has an intermediate authority, its root isn't trusted; {WAY_BACK}"
 """Advice for the side of a failed handshake that can't know which authorities the refusing side has."""
+MEMBERS_ONLY = "A client may use a server's certificate only while that server is a member"
 
 _PEM = re.compile(rb"^(?:\xef\xbb\xbf)?-----BEGIN (?:X509 )?CERTIFICATE-----(.*?)-----END", re.MULTILINE | re.DOTALL)
 # `ssl` doesn't decode the subject and authority key identifiers (RFC 5280 §4.2.1). Each match ends at the length byte.

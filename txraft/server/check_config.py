@@ -11,6 +11,7 @@ from txraft.config.keys import Config
 from txraft.config.plugins import counted_values
 from txraft.config_values import plain_key, service_keys_of
 from txraft.core.log import EntryKind
+from txraft.core.membership import Membership
 from txraft.deploy.rules.own_code import difference_from, id_of, wants_protection
 from txraft.deploy.source_archive.collecting import codes_of, keyed_code
 from txraft.deploy.texts import NEEDS_OPT_IN, changes
@@ -77,6 +78,21 @@ def is_active(plan: Plan, machine: IStateMachine) -> bool:
     return active is not None and any(
         each.has_fingerprint(active.fingerprint) for each in codes_of(plan.plugin, machine)[:1]
     )
+
+
+def certificate_warnings(config: Config) -> list[str]:
+    """Return a warning if the stored membership omits this server, so that the members refuse its certificate."""
+    try:
+        data = _read(config)[0]
+        stored = [data.membership, *(entry for _, entry in data.entries(EntryKind.CONFIGURATION))][-1]
+        if not stored or config.server_id in Membership.decode(stored).members:
+            return []
+    except (StorageError, ValueError):
+        return []  # `check_fit` reports this.
+    return [
+        f"{config.server_id} isn't a member according to its data, so the members' client ports refuse its "
+        "certificate. Add this server, or give this host's programs a certificate from `raftctl certs --client NAME`"
+    ]
 
 
 def _read(config: Config) -> tuple[Peeked, ComparisonTable]:

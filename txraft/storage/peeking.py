@@ -34,12 +34,14 @@ class Peeked:
     :ivar sessions: the chunks of that snapshot's session table.
     :ivar runs: the log after the snapshot. Its last entries may not be committed yet.
     :ivar is_backup: whether this is a restored backup to which no command has been added yet.
+    :ivar membership: the snapshot's encoded membership; empty without a snapshot.
     """
 
     first_chunk: bytes | None = None
     sessions: Sequence[bytes] = ()
     runs: Sequence[EntryRun] = ()
     is_backup: bool = False
+    membership: bytes = b""
 
     def entries(self, kind: EntryKind) -> Iterator[tuple[int, bytes]]:
         """Yield the index and the bytes of each entry of this kind."""
@@ -74,8 +76,9 @@ def _peek(files: IFileSystem, paths: Paths, with_log: bool) -> Peeked:
     for path in snapshot_paths(files, paths.snapshot_dir)[-1:]:
         with closing(SnapshotFileReader(files, path)) as reader:
             # A restore drops the log's checksums, and each later snapshot has them again.
-            is_backup = is_restored_to(state[0].cluster_id, state[0].incarnation) and not reader.outline().meta.chain
-            found = Peeked(reader.next_chunk(), [*iter(reader.next_sessions, None)], is_backup=is_backup)
+            meta = reader.outline().meta
+            is_backup = is_restored_to(state[0].cluster_id, state[0].incarnation) and not meta.chain
+            found = Peeked(reader.next_chunk(), [*iter(reader.next_sessions, None)], (), is_backup, meta.membership)
         last_index, last_term = last_entry_of(path)
     if not with_log:
         return found
