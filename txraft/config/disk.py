@@ -4,10 +4,10 @@ Creates the log store for a configuration, both for the server and for commands 
 
 from __future__ import annotations
 
+import os
 import secrets
 import time
 
-from txraft.config.data_paths import has_started
 from txraft.config.keys import Config
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.errors import ConfigError, StorageError
@@ -87,10 +87,10 @@ def refuse_hidden_data(config: Config) -> None:
 
     :raises ConfigError: the configured paths have no data, but those that a variable overrides do.
     """
-    if has_started(config.core_map_file):
+    if os.path.exists(config.core_map_file):
         return
     for path, (variable, value) in config.hidden_state_files.items():
-        if has_started(path) and stored_ids(config, path)[0] == config.server_id:
+        if os.path.exists(path) and stored_ids(config, path)[0] == config.server_id:
             raise ConfigError(
                 f"this variable hides the data of server {config.server_id}: {path!r} exists, but "
                 f"{config.core_map_file!r} doesn't. Unset the variable, or set it to {value!r}. To start empty on "

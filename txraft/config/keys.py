@@ -63,7 +63,6 @@ class Config:
     """The raw text of each key that was set."""
     warnings: tuple[str, ...] = ()
     """Warnings about settings that work, but probably not as the user intended."""
-    path_warnings: tuple[str, ...] = ()
     hidden_state_files: Mapping[str, tuple[str, str]] = attrs.field(factory=dict, repr=False, eq=False)
     """The state files that environment variables override. See `txraft.config.data_paths.hidden_state_files`."""
 
