@@ -37,7 +37,7 @@ class MAIN(Machine):
 {}
 """
 CORE = """
-import collections, functools, heapq, operator, random, time
+import collections, enum, heapq, operator, random, time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 {top}
@@ -91,6 +91,8 @@ def floors(run, store, take="return self.free.pop()  # here", top="", init=""):
     return case(f"if name:\n    return {run}\n{store}", top, init)
 
 
+WAITS = "class Wait:\n    jitter: bool = True\n    def delay(self): return random.random() if self.jitter else 1\n"
+WAIT, WAITS = "@dataclass\n" + WAITS, WAITS + "class Even(Wait):\n    jitter = False"
 FALSE_REFUSALS = {
     "a constant replaces a constant": gate("return self.gate.open()"),
     "a constant replaces one in a container": gate("return self.rows.setdefault(name, Gate()).open()"),
@@ -102,6 +104,7 @@ FALSE_REFUSALS = {
     "a method converts a time": conversion("if at is not None:\n    at = at.astimezone(UTC)"),
     "a function converts a time": conversion("at = datetime.fromtimestamp(at / 1000, UTC) if at else None", "not at"),
     "a helper converts a time": conversion("at = to_utc(at)"),
+    "an operator converts a time": conversion("if at:\n    at /= 1000"),
     "an omitted time": conversion("at = to_utc(at)", mark="  # here"),
     "a time that a search may not find": conversion("at = at.get('at')", mark="  # here"),
     "the cluster's time isn't None": case("self.rows[name] = time.time() if now is None else now"),
@@ -111,6 +114,11 @@ FALSE_REFUSALS = {
     "a constant that is compared": backoff("return self.w.delay()", "self.w = Backoff(0.0)", test="self.jitter > 0"),
     "a constant text": backoff("return self.w.delay()", "self.w = Backoff('no')", test="self.jitter == 'full'"),
     "a constant None": backoff("return self.w.delay()", "self.w = Backoff(None)", test="self.jitter is not None"),
+    "a constant of an enum": backoff(
+        "return self.w.delay()", "self.w = Backoff(J.NO)", "J = enum.Enum('J', 'NO ALL')", test="self.jitter is J.ALL"
+    ),
+    "a constant of a record": case("return self.rows.setdefault(name, Wait(False)).delay()", WAIT),
+    "a constant of a subclass": case("return self.w.delay()", WAITS, "self.w = Even()"),
     "a constant that is true": backoff("return self.w.delay()", "self.w = Backoff()", mark="  # here"),
     "a constant that a method changes": backoff(
         "return self.w.delay()", "self.w = Backoff(False)", more="def on(self): self.jitter = True", mark="  # here"
@@ -151,6 +159,7 @@ DISPATCH = {
     ),
     "private": case(members=STAMP.replace("stamp", "_stamp"), step=BY_NAME),
     "only for the service": case(top=SERVICE, members=STAMP, step=BY_NAME),
+    "with too few parameters": case(members=STAMP, step="getattr(self.app, name)(name, now, *arguments)"),
     "only reading": case(members=UPTIME, step=BY_NAME),
     "of data": case("self.rows[name] = str(getattr(self, name))", members=STAMP),
 }
@@ -214,6 +223,18 @@ CONTAINERS = {
     "an unused subclass": floors("self.rows[name].take()", "self.rows[name] = Floor()", "pass", ROOF[:-9]),
     "a table of classes": floors(
         "self.rows[name].take()", "self.rows[name] = KINDS[name]()", "pass", ROOF + "KINDS = {'f': Floor, 'r': Roof}"
+    ),
+    "a base that is never built": floors(
+        "self.rows[name].take()",
+        "self.rows[name] = Roof() if now == 1 else Deck()",
+        "return time.time()",
+        "".join(f"class {it}(Floor):\n    def take(self): pass\n" for it in ("Roof", "Deck")),
+    ),
+    "unrelated classes": floors(
+        "self.rows[name].take()",
+        "self.rows[name] = Floor()\nself.rows[now] = Roof()",
+        "pass",
+        ROOF.replace("Floor", ""),
     ),
     "a stored default": case(TAG, TAGGED.format("tags", "  # here")),
     "a copied default": case(TAG, TAGGED.format("list(tags)", "")),

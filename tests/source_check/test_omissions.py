@@ -91,6 +91,12 @@ OMITTED = {
         "return getattr(self, verb)(item)",
         members="def clear(self, item):\n    self.n = 0\ndef order(self, item):\n" + textwrap.indent(COUNT, "    "),
     ),
+    "read behind getattr": shop(
+        "return getattr(self, verb)(item)",
+        "self.n = {}",
+        members="def put(self, item):\n    self.n[len(self.n)] = item\ndef get(self, item):\n    return self.n[item]",
+    ),
+    "a slice that keeps its items": shop("self.n[:] = [*self.n, item]\nreturn list(self.n)", "self.n = []"),
     "behind a table": shop(
         "return self.handlers[verb](item)",
         "self.n = 0\nself.handlers = {b'order': self.order}",
@@ -186,6 +192,19 @@ KEPT = {
     ),
     "a buffer emptied first": shop("self.n = []\nself.n.append(item)\nreturn list(self.n)", "self.n = []"),
     "a buffer emptied last": shop("self.n.append(item)\nout, self.n = self.n, []\nreturn out", "self.n = []"),
+    "a buffer emptied by a slice": shop(
+        "self.n.append(item)\nout = [*self.n]\nself.n[:] = []\nreturn out", "self.n = []"
+    ),
+    "a buffer filled by a slice": shop("self.n[:] = item\nreturn bytes(self.n)", "self.n = bytearray()"),
+    "a statistic behind getattr": shop(
+        "self.n += 1\nreturn getattr(self, verb)(item)",
+        members="def put(self, item):\n    self.orders[item] = 1\ndef stats(self, item):\n    return self.n",
+    ),
+    "a memo with __setitem__": shop(
+        "if item not in self.n.data:\n    self.n[item] = int(item)\nreturn self.n.data[item]",
+        "self.n = Table()",
+        top="class Table:\n    def __init__(self): self.data = {}\n    def __setitem__(self, k, v): self.data[k] = v",
+    ),
     "a work list": shop("self.n.append(item)\nwhile self.n:\n    self.orders[self.n.pop()] = 1", "self.n = []"),
     "waiters": shop(
         STORE + "if verb not in self.n:\n    return False\nself.n.pop(verb).callback(item)\nreturn True", "self.n = {}"

@@ -21,6 +21,8 @@ def construct(frame: Frame, kind: type, call: Arguments) -> Value:
         return _settings(frame, kind)
     instance = Value(frame.run.items, kind, fields={})
     assert instance.fields is not None
+    if frame.run.contents:
+        frame.run.contents.classes[kind] = None
     if initializer := callee_of(frame.run.project, member_of(kind, "__init__")[1]):
         frame.call(bind(Value(callees=(initializer,)), instance), call, is_repeated=True)
         return instance

@@ -10,11 +10,13 @@ from __future__ import annotations
 import contextlib
 import enum
 import types
-from collections import abc, defaultdict
+from collections import OrderedDict, abc, defaultdict, deque
 from collections.abc import Callable, Collection
+from datetime import datetime
+from decimal import Decimal
 from typing import Any, TypeVar
 
-from txraft.source_check.names import attributes_of, value_of
+from txraft.source_check.names import attributes_of, is_wrapper, member_of, value_of
 from txraft.source_check.source import Project
 from txraft.source_check.values import (
     ITEM,
@@ -27,12 +29,16 @@ from txraft.source_check.values import (
     Value,
     Variable,
     as_constant,
+    hints_of,
     items_in,
     merge,
 )
 from txraft.util.fields import is_record
 
 _T = TypeVar("_T")
+_BUILT_IN_METHODS = {
+    name for kind in (OrderedDict, deque, list, set, str, bytes, datetime, Decimal) for name in dir(kind)
+}
 _MAX_ROUNDS = 5
 _MAX_DEPTH = 6
 _MAX_OBJECTS = 2000
@@ -43,7 +49,7 @@ class Contents:
     """
     What has been stored in each place of the state, merged into one value without labels or fields.
 
-    :ivar classes: the user's classes whose objects have been stored.
+    :ivar classes: the classes of the initial values, and those that the user's code instantiates.
     :ivar places: the place of each object in the initial values, by its `id`.
     """
 
@@ -54,7 +60,7 @@ class Contents:
         self.places: dict[int, State] = {}
         self._values: dict[object, Value] = {}
         self._answers: dict[object, Value] = {}  # The first result of `at` for each place, in this round.
-        self._class_count = 0  # At the start of this round.
+        self._definitions: dict[tuple[type | None, str], dict[Any, type]] = {}  # The same for `definitions`.
 
     def is_plain(self, kind: Any) -> bool:
         """Return whether a class is the user's, and is neither a record nor a machine."""
@@ -67,13 +73,28 @@ class Contents:
         return name in self._assigned_in(kind) or (kind, name, 0) in self._values
 
     def at(self, place: State) -> Value:
-        """Return what all values in a place have in common."""
+        """Return what all values in a place have in common, or `NOTHING` if none has been stored."""
         found = self._values.get(key := (place.owner, place.name, place.depth), NOTHING)
         self._answers.setdefault(key, found)
-        return NOTHING if found.kind is object else found
+        return Value() if found.kind is object else found
 
-    def subclasses_of(self, kind: type) -> list[type]:
-        return [each for each in self.classes if kind in each.__mro__[1:]]
+    def definitions(self, kind: type | None, name: str) -> dict[Any, type]:
+        """
+        Return each definition of a method among `classes` that an object may have, with a class that has it.
+
+        :param kind: a base of the object's class. If it is None, the method's name must identify the classes.
+        """
+        if (kind, name) not in self._definitions:
+            self._definitions[kind, name] = self._find(kind, name)
+        return self._definitions[kind, name]
+
+    def _find(self, kind: type | None, name: str) -> dict[Any, type]:
+        if kind is None and (name in _BUILT_IN_METHODS or name.startswith("__")):
+            return {}
+        members = ((member_of(it, name)[1], it) for it in self.classes if kind is None or kind in it.__mro__)
+        found = [(member, it) for member, it in members if is_wrapper(member) and (kind or callable(member))]
+        # An inherited method may call overrides, so it gets the base class.
+        return {member: kind if kind and member is member_of(kind, name)[1] else it for member, it in found}
 
     def settled(self, interpret: Callable[[], _T]) -> _T:
         """Call `interpret` until it learns nothing new, and return its last result."""
@@ -86,12 +107,11 @@ class Contents:
     def _end_round(self) -> bool:
         """Return whether anything has been learned too late for a lookup since the last call."""
         answers, self._answers = self._answers, {}
-        late, self._class_count = [*self.classes][self._class_count :], len(self.classes)
+        definitions, self._definitions = self._definitions, {}
         is_stale = any(self._values.get(key, NOTHING).signature() != it.signature() for key, it in answers.items())
-        return is_stale or any(self.is_plain(base) for each in late for base in each.__mro__[1:])
+        return is_stale or any(self._find(*key).keys() != each.keys() for key, each in definitions.items())
 
     def _add(self, place: State, value: Value) -> None:
-        self.classes.update((each, None) for each in (value.type, place.owner) if self.is_plain(each))
         # An attribute may share a container with a variable, such as the default of the constructor's parameter.
         shared = value.place if type(value.place) is Variable and value.is_a(*MUTABLE) and not place.depth else None
         callees = (*(each for each in value.callees if not each.is_guess),)
@@ -110,6 +130,9 @@ class Contents:
         :param is_named: whether the value is a dict's entry for a constant key, which says nothing about other entries.
         """
         fields = {key: each for key, each in (value.fields or {}).items() if key not in (SHAPE, KEY) and depth}
+        if is_record(value.type) and value.place is None and depth:
+            # A record may be an argument, whose fields have any value.
+            fields = dict.fromkeys(hints_of(value.type), NOTHING) | fields
         if value.kind is tuple and fields and ITEM not in fields:
             value = Value(kind=types.GenericAlias(tuple, (*(each.kind or Any for each in fields.values()),)))
         self._add(place, Value(kind=object) if is_named and value.type is None else value)
@@ -129,7 +152,7 @@ class Contents:
                 continue
             seen.add(id(live))
             if self.is_plain(kind := type(live)) or is_record(kind):
-                self.places[id(live)] = place
+                self.places[id(live)], self.classes[kind] = place, None
                 waiting += ((State(kind, name), each) for name, each in (attributes_of(live) | _slots_in(live)).items())
             elif issubclass(kind, abc.Collection) and kind is not tuple:
                 waiting += ((place.inner, each) for each in items_in(live))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from txraft.source_check.names import attributes_of
 from txraft.source_check.source import Module, statements_in
-from txraft.source_check.values import Arguments, Value, items_in, merge
+from txraft.source_check.values import Arguments, Callee, Value, items_in, merge
 
 if TYPE_CHECKING:
     from txraft.source_check.interpreter import Interpreter
@@ -38,7 +38,9 @@ def result_of(frame: Any, receiver: Value, function: str, call: Arguments) -> Va
     match call.node:
         case ast.Call(ast.Call(ast.Name(maker) | ast.Attribute(_, maker), [name, *_])) if maker in _OF_OPERATOR:
             found = member(frame, call.first, frame.evaluate(name), name)
-            return found if maker == "attrgetter" else frame.call(found, Arguments(call.node, [], {}, is_partial=True))
+            return (
+                found if maker == "attrgetter" else frame.call(found, Arguments(ast.Call(name, [], []), [], {}, True))
+            )
     return None
 
 
@@ -58,6 +60,15 @@ def member(frame: Any, owner: Value, name: Value, node: ast.expr) -> Value:
         names = {it for it in names if not matches[it].startswith("_")} - _used_by_services(frame, owner)
     callees = merge(frame.attribute(owner, each) for each in sorted(names)).callees
     return Value(owner.labels | name.labels, callees=(*(each._replace(is_guess=is_guess) for each in callees),))
+
+
+def accepts(callee: Callee, call: Arguments) -> bool:
+    """Return whether a function has enough parameters for a call's arguments."""
+    parameters, nodes = callee.function.node.args, call.node.args if call.node else ()
+    count = len(callee.bound) + sum(not isinstance(each, ast.Starred) for each in nodes)
+    names = [each.arg for each in (*parameters.posonlyargs, *parameters.args)]
+    is_named = parameters.kwarg or call.keywords.keys() <= {*names, *(each.arg for each in parameters.kwonlyargs)}
+    return bool(is_named and (parameters.vararg or count <= len(names)))
 
 
 def _functions_of(owner: Value) -> dict[str, Any]:

@@ -388,7 +388,8 @@ class Frame(abstract.ABC):
             found = found._replace(flaw=sample.flaw)
         if self.run.contents and type(owner.place) is State and not kind:
             held = self.run.contents.at(owner.place.inner)
-            found = found._replace(kind=(found.kind or held.kind) if key in fields else (held.kind or found.kind))
+            if held is not NOTHING and not (key in fields and found.kind):
+                found = found._replace(kind=held.kind)
         return within(owner, found._replace(kind=kind or found.kind, truth=None), key)
 
     def element(self, values: Value) -> Value:

@@ -40,6 +40,8 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
     # The setter of a cache class can't know where the value comes from.
     if frame.receiver.place == variable.whole and store.key_node and _CACHE(f"{frame.title} {variable.site.title}"):
         return True
+    if variable.is_attribute and store.key_node and (frame.title.endswith("__setitem__") or _CACHE(frame.title)):
+        return True
     reads = any(type(each) is Variable and each.overlaps(variable) for each in labels)
     reads |= variable.site.title.rpartition(".")[2] in re.findall(r"\w+", ast.unparse(store.node))
     # A table may grow from its own items, as in `while len(FIBONACCI) <= n`. Otherwise, that is a counter.

@@ -17,7 +17,6 @@ from txraft.source_check.ledger import Ledger
 from txraft.source_check.source import Project, Site
 from txraft.source_check.values import NOTHING, UNKNOWN, Arguments, Callee, Value, Variable
 
-_ORDERINGS = {ast.Lt: operator.lt, ast.LtE: operator.le, ast.Gt: operator.gt, ast.GtE: operator.ge}
 _TEXTS = ast.Constant, ast.BinOp, ast.JoinedStr, ast.Call
 _TIDYING = {"textwrap.dedent": textwrap.dedent, "inspect.cleandoc": inspect.cleandoc}
 _IS_STATEMENT = re.compile(r"\s*(select|insert|update|delete|replace|with)\s", re.IGNORECASE).match
@@ -73,7 +72,8 @@ class _SqlInterpreter(Interpreter):
             self.run.is_guarded |= any(self._may_suppress(it.context_expr) for it in getattr(node, "items", ()))
         if isinstance(node, ast.If | ast.Match):
             test = node.test if isinstance(node, ast.If) else node.subject
-            self.run.is_guarded |= "self.version" in ast.unparse(test) and self.evaluate(test).truth is None
+            if "self.version" in ast.unparse(test):
+                self.run.is_guarded |= isinstance(node, ast.Match) or self.evaluate(test).truth is None
         super().block(body)
         self.run.is_guarded = was_guarded
 
@@ -97,16 +97,12 @@ class _SqlInterpreter(Interpreter):
         if isinstance(node, _TEXTS) and (text := self._constant_text(node)) and _IS_STATEMENT(text):
             # Merging alternatives loses `live`, but keeps the fields of all. See `_choices_in`.
             return value._replace(kind=str, live=text, fields={(text,): NOTHING})
-        if type(value.live) is bool and type(value.place) is Variable:
+        if type(value.live) in (bool, int) and type(value.place) is Variable:
             # The code behind a flag that is off may need a table that doesn't exist yet.
-            return value._replace(truth=value.live)
+            return value._replace(truth=bool(value.live))
         if isinstance(node, ast.Attribute | ast.Subscript) and type(value.live) is str and value.place is None:
             # A builder may have extended the text in a call whose result the interpreter has reused.
             return value._replace(live=UNKNOWN, fields=None)
-        if isinstance(node, ast.Compare) and len(node.ops) == 1 and "version" in ast.unparse(node):
-            left, right = self.evaluate(node.left).live, self.evaluate(node.comparators[0]).live
-            if type(left) is type(right) is int and (compare := _ORDERINGS.get(type(node.ops[0]))):
-                return value._replace(truth=compare(left, right))
         return value
 
     def _constant_text(self, node: ast.expr) -> str | None:
@@ -139,7 +135,7 @@ class _SqlInterpreter(Interpreter):
     def attribute(self, owner: Value, name: str) -> Value:
         # A branch for an earlier version needn't fit this release's tables.
         if name == "version" and hasattr(owner.type, "wake_at"):
-            return Value(kind=int, live=owner.type.version)
+            return Value(kind=int, live=owner.type.version, truth=True)
         return super().attribute(owner, name)
 
     def _call_expression(self, node: ast.Call) -> Value:

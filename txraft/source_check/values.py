@@ -270,12 +270,12 @@ class Store(NamedTuple):
 
 
 def as_constant(value: Value) -> Value | None:
-    """Return a value as a literal without labels, if it is None or a number or string that all servers agree on."""
+    """Return a value as a literal without labels, if it is a scalar or an enum's member that all servers agree on."""
     is_known = value.truth is not None or type(value.place) is Variable
     if not is_known or any(type(each) is Origin for each in value.labels):
         return None
-    if type(value.live) in SCALARS:
-        return Value(kind=type(value.live), live=value.live, truth=bool(value.live))
+    if type(value.live) in SCALARS or value.constant is not None:
+        return Value(kind=type(value.live), live=value.live, truth=type(value.live) not in SCALARS or bool(value.live))
     return NONE if value.kind is types.NoneType and value.truth is False else None
 
 
