@@ -45,7 +45,8 @@ RULES = {
     "errors formats seams util",
     "net.lookups": "util.green",
     "net.socket_owners": "net.addresses util.system",
-    "net.tcp": "net.addresses net.lookups",
+    "net.tcp": "net.addresses net.lookups net.trust",
+    "net.trust": "",
     "node": "__version__ core errors formats.sentences interfaces machine_extras reason_codes seams sessions util",
     "deploy": "core errors formats.sentences interfaces machine_extras node reason_codes seams sessions user_code util",
     "deploy.replay.initial_state": "interfaces node.machine.state storage.files util.atomic",
@@ -57,7 +58,7 @@ RULES = {
     "frontend": "config_values errors interfaces net.accounts net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
     "client": "call_signatures errors net.addresses net.client_tls net.lookups net.socket_owners net.tcp net.tls "
-    "typed.calls "
+    "net.trust typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.durations util.exports "
     "util.green util.home_loop util.real_time util.signals",
     "client.embedded": "client deploy.raft_node errors frontend machine_extras net.addresses node typed.calls util",
@@ -109,7 +110,7 @@ RULES = {
     "machine_extras net node reason_codes storage user_code.ownership util",
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
     "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code "
-    "interfaces deploy.rules deploy.texts server.plan "
+    "core.membership interfaces deploy.rules deploy.texts server.plan "
     "config_values features machine_extras server.check_restore server.history server.stored_state sessions storage",
     "server.check_restore": "config_values deploy errors interfaces node server storage user_code",
     "server.restore_child": "config.plugins config_values deploy errors interfaces node seams server.isolation "
