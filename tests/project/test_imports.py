@@ -31,7 +31,7 @@ RULES = {
     "reason_codes": "",
     "user_code": "util.written errors util.patches util.system",
     "user_code.tracer": "config_values user_code util.breakpoints util.patches",
-    "source_check": "errors interfaces machine_extras user_code util.decorators util.fields util.written",
+    "source_check": "errors interfaces machine_extras user_code util.decorators util.fields util.loading util.written",
     "machine_extras": "user_code util.failure_log",
     "core": "",
     "interfaces": "seams",
