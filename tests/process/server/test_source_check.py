@@ -87,3 +87,36 @@ def test_after_a_crash_the_comment_starts_the_active_code_and_then_the_correctio
     cluster.rolling_restart(corrected)
     assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
     assert STANDBY in cluster.hosts[0].output
+
+
+PRICES = f"""import time
+class Prices:
+    def __getitem__(self, name):
+        {CLOCK}
+        return price
+    def of(self, name):
+        return self[name]
+"""
+UNCHECKED = """import os, sys
+from twisted.scripts import twistd
+from txraft.server import assembly
+assembly.require_safe = lambda *arguments: []
+sys.argv[1:] = "-n", "--pidfile=", "raftcore", "--config", os.environ["RAFT_CONF"], "--set", "state_machine=shop:Shop"
+twistd.run()
+"""
+"""Starts a server as a release does whose check misses the fault."""
+
+
+@pytest.mark.parametrize(("kind", "source"), [(Cluster, shop), (PluginCluster, plugin_shop)], ids=["class", "plugin"])
+def test_archived_code_replays_the_log_although_the_check_refuses_it(tmp_path, stack, kind, source):
+    faulty = Release({"app/shop.py": source("price = getattr(Prices(), name and 'of')(name)", PRICES)})
+    cluster = kind(tmp_path, stack, faulty.changed({"app/main.py": UNCHECKED}), 1)
+    stack.callback(lambda: print(cluster.logs()))
+    [host] = cluster.hosts
+
+    cluster.crash(faulty)
+    assert "Prices.__getitem__ uses time.time" in refusal_of(host)
+
+    host.start(Release({"app/shop.py": source("price = 5")}))
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
+    assert {price for _, price in cluster.told.values()} == {"3", "5"}
