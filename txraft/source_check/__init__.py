@@ -8,10 +8,11 @@ the commands, and of the user's functions that they call, with abstract `values`
 - Its *place* says whether it is an object in the state or in a variable, so that changing it changes that.
 - The labels that reach the state, a result or a decision about them are *used*. `ledger` turns those into findings.
 
-`library` describes Python's own functions, and `models` those of pydantic. `contents` infers what plain objects hold,
-and `storing` finds values that no snapshot can hold. `memos` and `raises` recognize harmless idioms. `plugins` and
-`txraft.typed.lint.commands` list the methods to start from. For a plugin, `omissions` finds what its snapshots lose,
-and `undeclared` the interfaces that it doesn't declare. `sql` collects a class's statements for `--check-config`.
+`library` describes Python's own functions, and `models` those of pydantic. `contents` infers what the state's objects
+hold, `dispatch` the handlers behind a computed name, and `storing` the values that no snapshot can hold. `memos` and
+`raises` recognize harmless idioms. `plugins` and `txraft.typed.lint.commands` list the methods to start from. For a
+plugin, `omissions` finds what its snapshots lose, and `undeclared` the interfaces that it doesn't declare. `sql`
+collects a class's statements for `--check-config`.
 
 A false refusal blocks an upgrade, so whatever the check can't resolve counts as harmless.
 """

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+import types
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +27,7 @@ _OF_OPERATOR = "attrgetter", "methodcaller"
 _IS_SERVICE = re.compile(r"Service\b|Resource\b|Protocol\b|LoopingCall|reactor\.|\bmachine\b|__main__").search
 
 
-def result_of(frame: Any, receiver: Value, function: str, call: Arguments) -> Value | None:
+def result_of(frame: Interpreter, receiver: Value, function: str, call: Arguments) -> Value | None:
     """Return the result of a library's function or method that looks up a name. None for any other."""
     match function:
         case "builtins.getattr" if call.arguments[1:]:
@@ -44,7 +45,7 @@ def result_of(frame: Any, receiver: Value, function: str, call: Arguments) -> Va
     return None
 
 
-def member(frame: Any, owner: Value, name: Value, node: ast.expr) -> Value:
+def member(frame: Interpreter, owner: Value, name: Value, node: ast.expr) -> Value:
     """Return the attribute of an object, class or module that has this name. `node` is the name's expression."""
     if type(name.live) is str and name.truth:
         return frame.attribute(owner, name.live)
@@ -74,7 +75,7 @@ def accepts(callee: Callee, call: Arguments) -> bool:
 def _functions_of(owner: Value) -> dict[str, Any]:
     """Return the functions that a module defines, or the methods of a class or an object, except for queries."""
     if type(owner.live) is Module:
-        found = {name: it for name, it in owner.live.space.items() if type(it) is type(member)}
+        found = {name: it for name, it in owner.live.space.items() if type(it) is types.FunctionType}
         return {name: each for name, each in found.items() if each.__globals__ is owner.live.space}
     bases = getattr(owner.live if issubclass(type(owner.live), type) else owner.type, "__mro__", ())
     found = {name: it for base in reversed(bases) for name, it in vars(base).items()}
@@ -145,7 +146,7 @@ def _used_by_services(frame: Interpreter, owner: Value) -> set[str]:
     nodes: list[ast.AST] = []
     for module in filter(None, map(frame.run.project.module, [*sys.modules])):
         for top in module.tree.body:
-            if getattr(top, "name", "") in own:
+            if isinstance(top, ast.ClassDef) and top.name in own:
                 nodes += (it for it in statements_in(top.body) if getattr(it, "name", "") in _OF_SNAPSHOTS)
             elif _IS_SERVICE(ast.unparse(top)):
                 nodes.append(top)
