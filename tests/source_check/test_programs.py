@@ -62,7 +62,7 @@ def test_a_correct_program_is_accepted(refusal, name, files):
 @pytest.mark.parametrize(("name", "files"), [*programs("faulty.txt"), *programs("tricky_faulty.txt")])
 def test_a_faulty_program_is_refused_at_its_fault(refusal, name, files):
     faults = {
-        f"{pathlib.Path(path).name}:{number}"
+        f"{path}:{number}"
         for path, text in files.items()
         for number, line in enumerate(text.splitlines(), 1)
         if "# FAULT" in line

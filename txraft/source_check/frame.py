@@ -16,12 +16,7 @@ from txraft.source_check import lookups, memos, models, storing
 from txraft.source_check.ledger import Finding, Write
 from txraft.source_check.names import bind, callee_of, member_of, value_of
 from txraft.source_check.raises import Change, is_housekeeping
-from txraft.source_check.source import (
-    LOGS,
-    Function,
-    Module,
-    Site,
-)
+from txraft.source_check.source import LOGS, Function, Module, Site
 from txraft.source_check.values import (
     APPENDING,
     ITEM,
@@ -42,7 +37,6 @@ from txraft.source_check.values import (
     item_kind,
     items_in,
     key_of,
-    labels_of,
     merge,
     mix,
     origins,
@@ -90,6 +84,8 @@ class Effects:
     :ivar keeps: whether it calls `keep_changes`.
     :ivar unstorable: the finding for each place where it leaves a flawed value, or None if it may remove that value.
     :ivar overwritten: what it adds to `Run.overwritten`.
+    :ivar unsorted: each place where it stores something in a set's order, paired with that order's label.
+    :ivar sorted: the places that it sorts, and the labels of the orders that it thereby removes.
     :ivar always_raises: whether each of its paths ends with an exception, and one of those is a refusal.
     """
 
@@ -101,6 +97,8 @@ class Effects:
     unkept: Labels = NO_LABELS
     keeps: bool = False
     overwritten: Labels = NO_LABELS
+    unsorted: Labels = NO_LABELS
+    sorted: Labels = NO_LABELS
     always_raises: bool = False
     unstorable: dict[State, Finding | None] = attrs.Factory(dict)
 
@@ -220,10 +218,17 @@ class Frame(abstract.ABC):
         self.effects.matters = True
         self.effects.change_count += 1
         self.run.has_state |= store.how != "replace" or not isinstance(self.statement, ast.AugAssign)
-        labels = order | labels_of([store.key, store.value or NOTHING]) | target.labels
+        stored = (store.value or NOTHING).all_labels()
+        labels = order | stored | store.key.all_labels() | target.labels
         text = ast.unparse(node) if node else target.place.name
-        is_sorted = origins(labels, Cause.ORDER) and self.has_text("sort(", f"sorted({text}")
-        self.use((without(labels, Cause.ORDER) if is_sorted else labels) | self.conditions)
+        # A set's order is judged at the end of the command, which may still sort this place.
+        self.use(labels - (order := origins(labels, Cause.ORDER)) | self.conditions)
+        if order and not self.is_accepted:
+            self.effects.unsorted |= {(target.place, each) for each in order}
+        elif store.how == "sort" or (store.node and target.place in stored and self.has_text("sorted(")):
+            self.effects.sorted |= target.labels | {target.place}
+        if store.how == "replace" and store.value and store.value.key_order:
+            self.run.ledger.key_orders[target.place] = store.value.key_order
         if self.run.mode in (Mode.QUERY, Mode.LEADER) and not self.is_accepted:
             entry, why = self.run.entry
             subject = "" if entry == self.title else f"is called by {entry}, which "
@@ -356,8 +361,10 @@ class Frame(abstract.ABC):
             return None
         return self.call(method, Arguments(None, [*arguments], {}), is_repeated=type(owner.place) is not State)
 
-    def text_of(self, value: Value, *methods: str) -> Labels:
-        """Return the labels of a plain object's text. `methods` are tried in this order, such as `__str__` first."""
+    def text_of(self, value: Value, node: Any, *methods: str) -> Labels:
+        """Return the labels that the text of a set or a plain object adds. The object's first of `methods` is used."""
+        if value.is_a(set, frozenset):
+            return self.order_of(value, node)
         name = next((each for each in methods if value.type and member_of(value.type, each)[0] is not object), "")
         if not name and self.is_plain(value) and not value.type.__subclasses__():
             return self.origin(Cause.ADDRESS, f"the default repr of {value.type.__name__}")
@@ -401,13 +408,17 @@ class Frame(abstract.ABC):
         """Return the label of a set's order if iterating over a value follows that order."""
         values = self.call_special(values, "__iter__") or values
         if not values.is_a(set, frozenset) and values.type not in (abc.Set, abc.MutableSet):
-            return origins(values.own_labels, Cause.ORDER)
-        # The order of integers only depends on the set's history, which a snapshot doesn't save.
-        if node is None or (self.item(values).is_a(int) and type(values.place) is not State):
+            is_attribute = self.run.ledger.key_orders and type(values.place) is State and not values.place.depth
+            stored = self.run.ledger.key_orders.get(values.place) if is_attribute else None
+            return origins(values.own_labels, Cause.ORDER) | (stored or values.key_order)
+        # The order of numbers only depends on the set's history, which a snapshot doesn't save.
+        if node is None or (self.item(values).is_a(int, float) and type(values.place) is not State):
             return NO_LABELS
         text = ast.unparse(node)
         has_one = self.function and f"len({text})" in self.function.text and _HAS_ONE(self.function.text)
-        return NO_LABELS if has_one else self.origin(Cause.ORDER, text)
+        # A function that accepts several classes may sort a set in another branch.
+        is_converted = self.has_text(f"isinstance({text},") and self.has_text("sorted(")
+        return NO_LABELS if has_one or is_converted else self.origin(Cause.ORDER, text)
 
     def pick(self, values: Value, node: Any) -> Value:
         """Return the element of a container at some position."""

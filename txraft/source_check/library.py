@@ -7,9 +7,12 @@ import numbers
 import random
 import re
 import sys
-import uuid
 from collections import Counter, OrderedDict, abc, defaultdict, deque
-from typing import TYPE_CHECKING, Any
+from datetime import datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
+from typing import TYPE_CHECKING, Any, get_args
+from uuid import UUID
 
 from txraft.source_check import storing
 from txraft.source_check.source import has_operator
@@ -19,6 +22,7 @@ from txraft.source_check.values import (
     KEY,
     MUTABLE,
     NO_LABELS,
+    NONE,
     NOTHING,
     REMOVING,
     SHAPE,
@@ -36,34 +40,58 @@ from txraft.source_check.values import (
     key_of,
     labels_of,
     merge,
+    opaque,
     origins,
     recast,
     without,
 )
+from txraft.util.fields import fields_of, is_dataclass, is_model
 
 if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
 
 _CAUSES = {
-    Cause.CLOCK: r"time\.(time|monotonic|perf_counter|process_time|thread_time|clock_gettime)(_ns)?"
-    r"|(datetime\.date(time)?|django\.utils\.timezone|arrow(\.api)?|pendulum)\.(now|utcnow|today)",
-    Cause.RANDOM: r"(numpy\.)?random\.(?!seed|default_rng)[a-z_0-9]+|random\.SystemRandom|uuid\.uuid[1467]",
-    Cause.SECRET: r"secrets\.(?!compare_digest)\w+|os\.(urandom|getrandom)|bcrypt\.gensalt",
-    Cause.ENVIRONMENT: r"os\.(getenvb?|getpid|getlogin|cpu_count|uname)|socket\.(gethostname|getfqdn)|platform\.node"
-    r"|getpass\.getuser|decouple\.config",
+    Cause.CLOCK: r"time\.(time|monotonic|perf_counter|process_time|thread_time|clock_gettime)(_ns)?|os\.times"
+    r"|(datetime\.date(time)?|django\.utils\.timezone|arrow(\.api)?|pendulum)\.(now|utcnow|today)"
+    r"|timeit\.(default_timer|timeit|repeat)|resource\.getrusage",
+    Cause.RANDOM: r"(numpy\.)?random\.(?!seed|default_rng)[a-z_0-9]+|random\.SystemRandom|uuid\.uuid[1467]"
+    r"|email\.utils\.make_msgid",
+    Cause.SECRET: r"secrets\.(?!compare_digest)\w+|os\.(urandom|getrandom)|bcrypt\.gensalt|ssl\.RAND_bytes",
+    Cause.ENVIRONMENT: r"os\.(getenvb?|getp?pid|gete?[ug]id|getlogin|getloadavg|cpu_count|uname)|uuid\.getnode"
+    r"|socket\.(gethostname|getfqdn)|platform\.(node|uname)|getpass\.getuser|decouple\.config",
+    Cause.ZONE: r"time\.(localtime|ctime|mktime)|datetime\.date\.fromtimestamp|email\.utils\.localtime"
+    r"|(dateutil|tzlocal)[\w.]*\.(tzlocal|get_localzone)",
     Cause.HASH: r"builtins\.hash",
+    Cause.ADDRESS: r"builtins\.id",
 }
 cause_of = re.compile("|".join(f"(?P<{cause.name}>{pattern})" for cause, pattern in _CAUSES.items())).fullmatch
-_WITH_FEW_ARGUMENTS = {
-    **dict.fromkeys(("time.localtime", "time.gmtime", "time.ctime", "time.asctime"), (0, Cause.CLOCK)),
-    "time.strftime": (1, Cause.CLOCK),
-    "numpy.random.default_rng": (0, Cause.RANDOM),
+_UNLESS_PASSED = {
+    **{f"time.{each}": (Cause.CLOCK, 0, "") for each in ("localtime", "gmtime", "ctime", "asctime")},
+    **({"gzip.compress": (Cause.CLOCK, 2, "mtime")} if sys.version_info < (3, 14) else {}),
+    "time.strftime": (Cause.CLOCK, 1, ""),
+    "email.utils.formatdate": (Cause.CLOCK, 0, "timeval"),
+    "numpy.random.default_rng": (Cause.RANDOM, 0, "seed"),
+    "datetime.datetime.fromtimestamp": (Cause.ZONE, 1, "tz"),
 }
-"""The functions that differ between servers only if they get at most this many arguments."""
+"""The functions that differ between servers unless they get an argument, each with its position and keyword."""
+_DIGESTS = re.compile(r"hmac\.digest|(zlib|binascii)\.(crc32|adler32)|uuid\.uuid[35]").fullmatch
+_HASHERS = re.compile(r"(hashlib|blake2|sha3)\.(openssl_)?(new|md5|sha\w+|blake2[bs])|hmac\.(new|HMAC)").fullmatch
+_ENCODERS = re.compile(
+    r"builtins\.(str|repr|ascii|format|bytes|hex|abs|int)|(json|pickle)\.dumps|(base64|binascii)\.\w+"
+    r"|(zlib|gzip|bz2|lzma)\.compress|urllib\.parse\.quote\w*"
+).fullmatch
+_TEXTUAL = re.compile(r"(en|de)code|hex|lower|upper|casefold|title|[lr]?(strip|just)|replace|remove\w+fix").fullmatch
+"""Like `_ENCODERS`, these methods of strings keep all labels, while the result of any other call is `opaque`."""
+_KINDS = {f"{it.__module__}.{it.__name__}": it for it in (range, int, float, str, Decimal, Fraction, timedelta, UUID)}
+_KINDS |= dict.fromkeys(("datetime.datetime", "datetime.datetime.fromtimestamp"), datetime)
+_NAIVE, _LOCAL = datetime.min, object()
+"""The `live` of a datetime that certainly has no time zone, and of one just converted to the host's time zone."""
+_TESTS_ZONE = re.compile(r"\.tzinfo|utcoffset|is_naive|is_aware").search
 
 _SEQUENCES = {"builtins.list": list, "builtins.tuple": tuple, "collections.deque": deque} | dict.fromkeys(
     ("builtins.iter", "builtins.reversed", "itertools.chain", "itertools.cycle"), abc.Iterator
 )
+_REGROUPS = re.compile(r"itertools\.(?!count|repeat|tee|islice)[\w.]+").fullmatch
 _DICTS = {"dict": dict, "collections.OrderedDict": OrderedDict, "collections.Counter": Counter}
 _SPECIAL_METHODS = {f"builtins.{it}": f"__{it}__" for it in ("abs", "bool", "float", "hash", "int", "len", "next")}
 _COMPARES = re.compile(r"builtins\.(sorted|min|max)|heapq\.\w+|bisect\.insort\w*").fullmatch
@@ -77,17 +105,23 @@ _CHANGING |= {"difference_update", "intersection_update", "symmetric_difference_
 _SET_OPERATIONS = {"difference", "intersection", "symmetric_difference", "union"}
 
 
+class _Hasher(list[bytes]):
+    """The class of an object of `hashlib` or `hmac`. Like a list, it depends on the order of what is added."""
+
+
 def call_function(frame: Frame, name: str, call: Arguments) -> Value:
     """Return the result of a library's function or class, such as `builtins.sorted`. `name` is empty if unknown."""
     if name in _SPECIAL_METHODS and (own := frame.call_special(call.first, _SPECIAL_METHODS[name])):
         return own
-    labels = without(call.labels, Cause.ORDER) | _differences(frame, name, call)
-    labels |= frame.text_of(call.first, *_TEXT_METHODS[name]) if name in _TEXT_METHODS else NO_LABELS
+    if _HASHERS(name) or _DIGESTS(name):
+        kind = _Hasher if _HASHERS(name) else UUID if name.startswith("uuid.") else None
+        return container(kind, shape=_digested(call.labels) | frame.run.items)
+    labels = (call.labels if _ENCODERS(name) else opaque(call.labels)) | _differences(frame, name, call)
+    labels |= frame.text_of(call.first, call.source(0), *_TEXT_METHODS[name]) if name in _TEXT_METHODS else NO_LABELS
     if name == "functools.partial":
         bound = (Callee(it.function, (*it.bound, *call.arguments[1:]), it.is_cached) for it in call.first.callees)
-        return Value(
-            callees=() if call.keywords else (*bound,), name=call.first.name if cause_of(call.first.name) else ""
-        )
+        wrapped = call.first.name if cause_of(call.first.name) else ""
+        return Value(callees=() if call.keywords else (*bound,), name=wrapped)
     if name == "functools.reduce":
         call = call._replace(arguments=[call.first, container(list, merge(call.arguments[2:])), *call.arguments[1:2]])
     # Like the content of a file, its location isn't checked.
@@ -110,32 +144,85 @@ def call_function(frame: Frame, name: str, call: Arguments) -> Value:
     if name == "random.seed" and call.arguments:
         frame.run.seed = labels
     found = _reflect(frame, name, call) or _collect(frame, name, call, results) or _select(frame, name, call, results)
-    if name in ("json.dumps", "builtins.str", "builtins.repr"):
-        labels |= call.labels
-    kind = {"builtins.range": range, "builtins.int": int, "builtins.str": str}.get(name)
     # A keyword often becomes an attribute, as with `SimpleNamespace`, and doesn't affect the other attributes.
     named = {key: Value(without(each.all_labels(), Cause.ORDER)) for key, each in call.keywords.items()}
     labels -= labels_of(named.values()) - labels_of(call.arguments)
-    return found or Value(labels | labels_of(results) | frame.run.items, kind, fields=named)
+    live = _zone_of_result(name, call) if name.startswith("datetime.") else UNKNOWN
+    return found or Value(labels | labels_of(results) | frame.run.items, _KINDS.get(name), live, fields=named)
+
+
+def _digested(labels: Labels) -> Labels:
+    """Return the labels of a digest. Unlike a list or a text, it differs completely if the order of its data does."""
+    return without(labels, Cause.ORDER) | recast(origins(labels, Cause.ORDER), Cause.PICK)
 
 
 def _differences(frame: Frame, name: str, call: Arguments) -> Labels:
     """Return the label for a function that differs between servers."""
-    count, cause = _WITH_FEW_ARGUMENTS.get(name, (-1, None))
-    if cause and len(call.arguments) + len(call.keywords) <= count and not call.is_partial:
-        return frame.origin(cause, name)
-    if not (match := cause_of(name)) or (name == "builtins.hash" and not _has_text(call.first)):
+    if (row := _UNLESS_PASSED.get(name)) and _is_omitted(call, *row[1:]):
+        cause = row[0]
+    elif (match := cause_of(name)) and not (name == "builtins.hash" and _has_stable_hash(frame, call.first)):
+        cause = Cause[str(match.lastgroup)]
+    else:
         return NO_LABELS
     if name.startswith("random.") and frame.run.seed is not None:
         return frame.run.seed
-    return frame.origin(Cause[str(match.lastgroup)], name)
+    return _zone(frame, name) if cause is Cause.ZONE else frame.origin(cause, name)
 
 
-def _has_text(value: Value) -> bool:
-    """Return whether a value may contain a string, whose hash differs between processes."""
-    if value.is_a(tuple) and value.fields:
-        return any(_has_text(each) for key, each in value.fields.items() if key != SHAPE)
-    return not value.is_a(numbers.Number, uuid.UUID)
+def _is_omitted(call: Arguments, position: int, keyword: str) -> bool:
+    """Return whether an argument is certainly missing or None."""
+    given = call.keywords.get(keyword) or [*call.arguments[position:], NONE][0]
+    return not call.is_partial and given.kind is NONE.kind and given.truth is False
+
+
+def _has_stable_hash(frame: Frame, value: Value, depth: int = 4) -> bool:
+    """Return whether each process computes the same hash. That of a string, None, a date or a plain enum differs."""
+    if is_dataclass(value.type) or is_model(value.type) or hasattr(value.type, "_fields"):
+        parts = [frame.attribute(value, each.name) for each in fields_of(value.type)]
+    elif value.is_a(tuple, frozenset):
+        parts = [each for key, each in (value.fields or {}).items() if key not in (SHAPE, KEY)]
+        parts = parts or [Value(kind=each) for each in get_args(value.kind) if each is not ...] or [frame.item(value)]
+    else:
+        return value.is_a(numbers.Number, UUID, timedelta, datetime) and not _is_naive(value)
+    return depth > 0 and all(not each.may_be_none and _has_stable_hash(frame, each, depth - 1) for each in parts)
+
+
+def _zone(frame: Frame, name: str) -> Labels:
+    """Return the label for a use of the host's time zone, unless the program sets that zone."""
+    is_set = any("tzset()" in line for each in frame.run.project.modules() for line in each.lines)
+    return NO_LABELS if is_set else frame.origin(Cause.ZONE, name)
+
+
+def _is_naive(value: Value) -> bool:
+    return type(value.live) is datetime and value.live.tzinfo is None and type(value.place) is not State
+
+
+def _zone_of_result(name: str, call: Arguments) -> object:
+    """Return `_NAIVE`, `_LOCAL` or `UNKNOWN` for the result of a function."""
+    match name.removeprefix("datetime.datetime"), [*call.arguments[1:], NOTHING][0]:
+        case "", _ if _is_omitted(call, 7, "tzinfo"):
+            return _NAIVE
+        case ".strptime", Value(live=str(pattern)) if "%z" not in pattern:
+            return _NAIVE
+        case ".utcfromtimestamp", _:
+            return _NAIVE
+    return _LOCAL if name == "datetime.datetime.fromtimestamp" else UNKNOWN
+
+
+def _use_zone(frame: Frame, moment: Value, name: str, call: Arguments, result: Value) -> Value:
+    """Return the result of `timestamp`, `astimezone`, `strftime` or `replace`, given that of an unknown method."""
+    if name == "replace":
+        is_naive = ("tzinfo" in call.keywords or _is_naive(moment)) and _is_omitted(call, 7, "tzinfo")
+        return result._replace(live=_NAIVE) if is_naive else result
+    if name == "strftime":
+        return result.plus(_zone(frame, "strftime's %s") if call.first.constant == "%s" else ())
+    if name == "astimezone" and _is_omitted(call, 0, "tz"):
+        return result._replace(live=_LOCAL).plus(_zone(frame, "astimezone()"))
+    # Code that tests for a time zone may treat a naive datetime in another branch.
+    if _is_naive(moment) and not any(map(_TESTS_ZONE, frame.module.lines)):
+        return result.plus(_zone(frame, "a naive datetime"))
+    # Converting the host's time back gives the same moment on each host.
+    return result._replace(labels=without(result.labels, Cause.ZONE)) if moment.live is _LOCAL else result
 
 
 def _callbacks(frame: Frame, call: Arguments) -> list[Value]:
@@ -143,10 +230,8 @@ def _callbacks(frame: Frame, call: Arguments) -> list[Value]:
     values = [*call.arguments, *call.keywords.values()]
     items = [frame.element(each) for each in call.arguments if not (each.callees or each.name)]
     results = [frame.call(each, Arguments(None, items, {}, is_partial=True)) for each in values if each.callees]
-    if (key := call.keywords.get("key")) and items and frame.is_plain(items[0]):
-        results += [frame.call(key, Arguments(None, items[:1], {}))] if key.name else []
-        if any(flaw.text == storing.ADDRESS for each in results for flaw in storing.flaws_in(frame.run.project, each)):
-            results.append(Value(frame.origin(Cause.ADDRESS, "id")))
+    if (key := call.keywords.get("key", NOTHING)).name and items and (frame.is_plain(items[0]) or cause_of(key.name)):
+        results.append(frame.call(key, Arguments(None, items[:1], {})))
     return results
 
 
@@ -164,7 +249,7 @@ def _reflect(frame: Frame, name: str, call: Arguments) -> Value | None:
         case "isinstance", _ if first.truth and first.live is UNKNOWN:
             # An argument was passed instead of a default such as None.
             return Value(truth=True)
-        case "isinstance" | "callable" | "hasattr" | "id", _:
+        case "isinstance" | "callable" | "hasattr", _:
             return NOTHING
         case "typing.cast" | "builtins.mappingproxy" | "mappingproxy" | "types.MappingProxyType", _:
             return merge(call.arguments[-1:])
@@ -179,14 +264,16 @@ def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> 
     if name.startswith("sortedcontainers.") and (kind := _sorted_class(name.rpartition(".")[2])):
         item = frame.item(call.first) if issubclass(kind, dict) else frame.element(call.first)
         return container(kind, item if call.arguments else None, without(call.labels, Cause.ORDER) | frame.run.items)
-    if short in _DICTS:
-        shape = without(labels_of(call.arguments), Cause.ORDER) | frame.run.items
+    if kind := _DICTS.get(short.removesuffix(".fromkeys")):
+        order = frame.order_of(call.first, call.source(0))
+        shape = opaque(labels_of(call.arguments)) | frame.run.items | (order if kind is OrderedDict else NO_LABELS)
         # The keys of the positional argument are unknown.
         entries = {ITEM: NOTHING} if call.arguments or call.is_partial else {}
-        return Value(kind=_DICTS[short], fields={SHAPE: Value(shape), **entries, **call.keywords})
+        return Value(kind=kind, fields={SHAPE: Value(shape), **entries, **call.keywords}, key_order=order)
     if short == "collections.defaultdict":
         return container(defaultdict, frame.call(call.first, Arguments(None, [], {})), frame.run.items)
-    if name not in _SEQUENCES and short not in ("set", "frozenset", "sorted", "filter", "map", "zip", "enumerate"):
+    is_builtin = short in ("set", "frozenset", "sorted", "filter", "map", "zip", "enumerate")
+    if not (is_builtin or name in _SEQUENCES or _REGROUPS(name)):
         return None
     sources = [(each, call.source(at)) for at, each in enumerate(call.arguments) if not (each.callees or each.name)]
     items = [frame.element(each) for each, _ in sources]
@@ -201,8 +288,11 @@ def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> 
             # Which item gets which number depends on the order. It is harmless to use only one of the two.
             row[0] = row[0].plus(recast(order, Cause.PICK))
         return container(abc.Iterator, Value(kind=tuple, fields=dict(enumerate(row))), shape | order)
+    if name == "itertools.chain.from_iterable" and items:
+        order |= frame.order_of(items[0], call.source(0))
     if short == "map":
         return container(abc.Iterator, merge(results or [Value(labels_of(items))]), shape | order)
+    items = items if is_builtin or name in _SEQUENCES else [Value(opaque(call.labels))]
     return container(_SEQUENCES.get(name, abc.Iterator), merge(items), shape | order | labels_of(results))
 
 
@@ -216,19 +306,28 @@ def kind_of_set(frame: Frame, operand: Value) -> Any:
     return operand.type if is_sorted(operand) or frame.is_plain(operand) else set
 
 
+def kind_of_result(left: Value, operator: ast.operator, right: Value) -> Any:
+    """Return the class of the result of arithmetic, or of an operation on strings. None if it is unknown."""
+    kinds = {each.type for each in (left, right) if not each.is_a(int)}
+    if kinds == {float, None} or not kinds:
+        return float if kinds or isinstance(operator, ast.Div) else int
+    return kinds.pop() if len(kinds) == 1 and kinds <= {float, str, Decimal, Fraction} else None
+
+
 def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> Value | None:
     """Handle the functions that return an item or a property of a collection."""
     first, source = call.first, call.source(0)
     match name:
         case "builtins.len" | "builtins.bool":
-            return Value(without(first.own_labels, Cause.ORDER), int)
+            return Value(opaque(first.own_labels), int)
+        case "builtins.sum" if frame.item(first).is_a(float):
+            labels = opaque(call.labels) | frame.run.items
+            return Value(labels | recast(frame.order_of(first, source), Cause.ROUNDING), float)
+        case "builtins.round":
+            return Value(without(call.labels, Cause.ROUNDING), first.kind if len(call.arguments) > 1 else int)
         case "builtins.min" | "builtins.max":
             found = call.arguments if len(call.arguments) > 1 else [frame.element(first)]
-            if (
-                len(call.arguments) == 1
-                and call.node
-                and any(_is_count(each.value, results) for each in call.node.keywords)
-            ):
+            if len(found) == 1 and call.node and any(_is_count(each.value, results) for each in call.node.keywords):
                 found = [frame.pick(first, source)]
             return merge([*found, call.keywords.get("default", found[0])]).plus(labels_of(results))
         case "builtins.next":
@@ -274,6 +373,7 @@ def call_method(frame: Frame, receiver: Value, name: str, call: Arguments) -> Va
         return _draw(frame, receiver, call, source, frame.pick(call.first, call.source(0)))
     if receiver.is_a(random.Random):
         return _use_generator(frame, receiver, name, call, source)
+    name = "append" if name == "update" and receiver.type is _Hasher else name
     is_statement = isinstance(frame.statement, ast.Expr) and frame.statement.value is call.node
     is_unknown = receiver.type is None and (is_statement or name in ("pop", "popitem", "popleft", "setdefault"))
     if name in _CHANGING and (receiver.is_a(*MUTABLE) or is_unknown):
@@ -316,30 +416,28 @@ def _draw(frame: Frame, generator: Value, call: Arguments, source: ast.expr, dra
 
 def _change(frame: Frame, receiver: Value, name: str, call: Arguments, source: ast.expr) -> Value:
     """Handle a method that changes a container."""
-    key = call.first.constant
+    key, key_labels = call.first.constant, without(call.first.labels, Cause.ADDRESS)
     if name == "sort":
         stored = Value(labels_of(_callbacks(frame, call._replace(arguments=[receiver]))))
         if receiver.fields and SHAPE in receiver.fields:
+            # The list may already be in the state, inside another object.
+            frame.effects.sorted |= origins(receiver.own_labels, Cause.ORDER)
             receiver.fields[SHAPE] = Value(without(receiver.fields[SHAPE].labels, Cause.ORDER))
         frame.change(receiver, source, Store(name, key=stored))
     elif name == "setdefault":
         default = call.arguments[1] if len(call.arguments) > 1 else NOTHING
         frame.change(receiver, source, Store(name, default, call.source(1), call.first, call.source(0)))
-        return frame.item(receiver, key).plus(call.first.labels)
+        return frame.item(receiver, key).plus(key_labels)
     elif name in REMOVING:
         found = frame.item(receiver, key) if receiver.is_a(abc.Mapping) else frame.pick(receiver, source)
         found = _pair(frame, receiver) if name == "popitem" else found
         frame.change(receiver, source, Store(name, key=call.first))
-        return merge([found, *call.arguments[1:]]).plus(call.first.labels)
+        return merge([found, *call.arguments[1:]]).plus(key_labels)
     elif name in ("extend", "extendleft", "update", "subtract") or name.endswith("_update"):
         frame.extend(receiver, source, merge([*call.arguments, *call.keywords.values()]), call.source(0), name)
     else:
-        last = len(call.arguments) - 1
-        frame.change(
-            receiver,
-            source,
-            Store(name, merge([*call.arguments[last:], *call.keywords.values()]), call.source(max(last, 0))),
-        )
+        stored = merge([*call.arguments[-1:], *call.keywords.values()])
+        frame.change(receiver, source, Store(name, stored, call.source(max(len(call.arguments) - 1, 0))))
     return NOTHING
 
 
@@ -349,7 +447,7 @@ def _pair(frame: Frame, mapping: Value) -> Value:
 
 def _view(frame: Frame, mapping: Value, name: str) -> Value:
     """Return the result of `keys`, `values` or `items`."""
-    shape = without(mapping.own_labels, Cause.ORDER)
+    shape = mapping.own_labels | frame.order_of(mapping, None)
     if name == "keys":
         return container(_sorted_class("SortedSet") if is_sorted(mapping) else abc.KeysView, key_of(mapping), shape)
     return container(abc.Iterator, frame.item(mapping) if name == "values" else _pair(frame, mapping), shape)
@@ -357,18 +455,22 @@ def _view(frame: Frame, mapping: Value, name: str) -> Value:
 
 def _read(frame: Frame, receiver: Value, name: str, call: Arguments) -> Value:
     """Handle a method that doesn't change its receiver."""
-    shape = without(receiver.own_labels, Cause.ORDER)
     if receiver.is_a(abc.Mapping) or (receiver.type is None and receiver.place is not None):
         match name:
             case "get":
                 key = call.first.constant
                 # `Mapping.get` calls `__getitem__`.
                 item = frame.call_special(receiver, "__getitem__", call.first) or frame.item(receiver, key)
-                found = merge([item, *call.arguments[1:]]).plus(call.first.labels)
+                found = merge([item, *call.arguments[1:]]).plus(without(call.first.labels, Cause.ADDRESS))
                 is_passed = receiver.place is None and key in (receiver.fields or ()) and not found.may_be_none
                 return found._replace(truth=True if is_passed else None)
             case "keys" | "values" | "items":
                 return storing.flawed(frame, _view(frame, receiver, name), storing.VIEW if receiver.is_a(dict) else "")
+            case "most_common" if order := frame.order_of(receiver, None):
+                # Among equal counts, the earlier key comes first.
+                picked = key_of(receiver).plus(recast(order, Cause.PICK) if call.arguments else ())
+                pair = Value(kind=tuple, fields={0: picked, 1: frame.item(receiver)})
+                return container(list, pair, NO_LABELS if call.arguments else order)
             case "peekitem":
                 return _pair(frame, receiver).plus(call.labels)
     if name in ("irange", "islice") and is_sorted(receiver):
@@ -377,10 +479,15 @@ def _read(frame: Frame, receiver: Value, name: str, call: Arguments) -> Value:
         return _copy(frame, receiver)
     if name in _SET_OPERATIONS:
         # These operations are commutative, so it doesn't matter which of several sets is the receiver.
-        shape = without(shape | call.labels, Cause.ORDER, Cause.PICK)
+        shape = without(opaque(receiver.own_labels | call.labels), Cause.PICK)
         item = frame.element(receiver).mapped(lambda labels: without(labels, Cause.PICK))
         return container(kind_of_set(frame, receiver), item, shape)
-    labels = receiver.all_labels() | without(call.labels, Cause.ORDER) | frame.run.items
-    if name == "join":
-        return Value(labels | frame.order_of(call.first, call.source(0)), str)
-    return Value(labels if name in ("encode", "decode") else without(labels, Cause.ORDER), fields={})
+    labels = receiver.all_labels() | call.labels | frame.run.items
+    if name in ("digest", "hexdigest"):
+        return Value(_digested(labels))
+    if name in ("join", "format"):
+        listed = ((each, at) for at, each in enumerate(call.arguments) if name == "join" or each.is_a(abc.Set))
+        return Value(labels.union(*(frame.order_of(each, call.source(at)) for each, at in listed)), str)
+    result = Value(labels if _TEXTUAL(name) else opaque(labels), fields={})
+    is_of_time = name in ("timestamp", "astimezone", "strftime", "replace")
+    return _use_zone(frame, receiver, name, call, result) if is_of_time else result

@@ -32,11 +32,9 @@ FUNCTION = f"a function, {_CANT}; store a name, and look up the function in a co
 METHOD = f"a bound method, {_CANT}; store its object, and call the method on that"
 ITERATOR = f"an iterator, {_CANT}; store a list of its items"
 VIEW = f"a view of a dict, {_CANT}; store a list of its items"
-ADDRESS = "an object's `id`, which differs between servers, and after a restart; number the objects with a counter"
 _FACTORY = f"a defaultdict with a function, {_CANT}; give it a class, such as int or list, or use dict.setdefault"
 _KEY = f"a sorted container with a key function, {_CANT}; put the sort key first in a tuple, or negate the numbers"
 _OF_LIBRARIES = {
-    r"builtins\.id": ADDRESS,
     r"functools\.partial|operator\.(attrgetter|itemgetter|methodcaller)": FUNCTION,
     r"itertools\.count": f"an itertools.count, {_CANT}; store an int, and add 1 to it",
     r"builtins\.(enumerate|filter|iter|map|reversed|zip)|itertools\.(?!tee)[\w.]+": ITERATOR,

@@ -28,13 +28,16 @@ class Cause(enum.Enum):
     RANDOM = enum.auto()
     SECRET = enum.auto()
     ENVIRONMENT = enum.auto()
+    ZONE = enum.auto()
     HASH = enum.auto()
     ADDRESS = enum.auto()
-    """It contains the memory address of a plain object."""
+    """It contains the memory address of an object. That is harmless in a comparison or a lookup."""
     ORDER = enum.auto()
     """It is a sequence with the right items, in the order of a set."""
     PICK = enum.auto()
-    """A set's order has selected it."""
+    """A set's order has selected it, or it is a digest of such a sequence."""
+    ROUNDING = enum.auto()
+    """It is a sum of floats, which were added in the order of a set."""
     EACH = enum.auto()
     """It depends on the current item of a loop over a set. That is harmless unless the loop appends it or stops."""
 
@@ -140,6 +143,7 @@ class Value(msgspec.Struct, frozen=True):
     :ivar callees: the user's functions that it may be.
     :ivar name: the full name of a library's module, class or function, such as `time.time`.
     :ivar truth: its truth value, if that is certain.
+    :ivar key_order: for a dict, the label of the set in whose order it got its keys. Only iteration depends on that.
     """
 
     labels: Labels = NO_LABELS
@@ -151,6 +155,7 @@ class Value(msgspec.Struct, frozen=True):
     name: str = ""
     truth: bool | None = None
     flaw: Flaw | None = None
+    key_order: Labels = NO_LABELS
 
     _replace: ClassVar[Callable[..., Value]] = msgspec.Struct.__replace__
 
@@ -202,7 +207,8 @@ class Value(msgspec.Struct, frozen=True):
             fields = None
         live = self.live if type(self.live) in SCALARS else id(self.live)
         callees = (*(each.function.node for each in self.callees),)
-        return self.labels, repr(self.kind), live, self.place, fields, callees, self.name, self.truth, self.flaw
+        labels = self.labels, self.key_order
+        return labels, repr(self.kind), live, self.place, fields, callees, self.name, self.truth, self.flaw
 
 
 class Classes(tuple[type, ...]):
@@ -297,6 +303,11 @@ def without(labels: Labels, *causes: Cause) -> Labels:
     return labels - origins(labels, *causes) if labels else labels
 
 
+def opaque(labels: Labels) -> Labels:
+    """Return the labels that survive a lookup or an unknown function, which may ignore an order or an address."""
+    return without(labels, Cause.ORDER, Cause.ADDRESS)
+
+
 def recast(labels: Labels, cause: Cause) -> Labels:
     """Return these origins with a different cause."""
     return labels and frozenset(attrs.evolve(each, cause=cause) for each in labels)
@@ -363,7 +374,8 @@ def _vagueness(value: Value) -> int:
     """Rank how little a value's class says about the alternatives, as `()` says nothing in `sets.get(key, ())`."""
     if value.kind is None or value.kind is types.NoneType:
         return 2 if value.kind is None else 3
-    return value.kind in (list, tuple) and value.fields is not None and value.fields.keys() <= {SHAPE}
+    is_empty = value.kind in (list, tuple) and value.fields is not None and value.fields.keys() <= {SHAPE}
+    return is_empty or (value.kind is int and value.truth is False)
 
 
 def container(kind: Any, item: Value | None = None, shape: Labels = NO_LABELS) -> Value:

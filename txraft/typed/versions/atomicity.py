@@ -18,7 +18,6 @@ fit both. Like those of `edits`, these refusals concern only the end of the log,
 
 from __future__ import annotations
 
-import os.path
 from collections.abc import Sequence
 from typing import Any
 
@@ -113,4 +112,4 @@ def _version_site(machine: Any) -> str:
     if (scope := module.classes.get(kind.__qualname__)) is None:
         return f"the class {kind.__name__}"
     statement = [scope, *module.bindings(scope, "version")][-1]
-    return f"the class {kind.__name__} ({os.path.basename(module.file)}:{statement.lineno})"
+    return f"the class {kind.__name__} ({module.file}:{statement.lineno})"
