@@ -1,7 +1,6 @@
 """Real servers without TLS, and callers that run under a different account of the same host."""
 
 import contextlib
-import json
 import os
 import select
 import signal
@@ -13,7 +12,19 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from tests.support.accounts import AS_NOBODY, NOBODY, as_account, exchange, needs_second_account, socket_of
+from tests.support.accounts import (
+    AS_NOBODY,
+    NOBODY,
+    PLUGIN,
+    REFUSAL,
+    Server,
+    as_account,
+    exchange,
+    http,
+    is_ready,
+    needs_second_account,
+    socket_of,
+)
 from tests.support.processes import (
     RAFTCTL,
     ROOT,
@@ -31,52 +42,14 @@ from txraft.util.system import pwd
 
 pytestmark = [pytest.mark.process, pytest.mark.full, needs_second_account]
 
-REFUSAL = "the account nobody may not use port {}, which serves only the server's account and root. Run as root, or "
 PASSWORD = "correct horse"
 HASH = str(PasswordHash.of(PASSWORD.encode()))
-
-
-class Server:
-    """A server that is alone in its cluster. `settings` may contain `{}` for the three `ports`."""
-
-    def __init__(self, directory, stack, settings, before=(), options=()):
-        self.directory = directory
-        self.rpc_port, self.admin_port, *self.ports = free_ports(5)
-        lines = f"servers=127.0.0.1:{self.rpc_port} rpc_port={self.rpc_port} http_server_port={self.admin_port} "
-        (directory / "raft.conf").write_text("\n".join((lines + settings.format(*self.ports)).split()))
-        command = [*before, *TWISTD, "-n", "--pidfile=", *options, "raftcore", "--config", "raft.conf"]
-        self.process = stack.enter_context(started(command, directory, ROOT / "examples/bank"))
-        wait_until(lambda: self.process.poll() is not None or is_ready(self.admin_port), "the server is ready")
-        assert self.process.poll() is None, self.log
-
-    @property
-    def log(self):
-        return (self.directory / "output").read_text()
-
-    def raftctl(self, *words, before=()):
-        done = run([*before, *RAFTCTL, *words, "--server", f"127.0.0.1:{self.admin_port}"], self.directory)
-        return done.stdout + done.stderr
-
-    def user(self, change, name, **values):
-        assert " 200 " in http(0, self.admin_port, f"/v1/users/{change}", {"name": name, **values})
 
 
 @pytest.fixture
 def stack():
     with contextlib.ExitStack() as stack:
         yield stack
-
-
-def http(uid, port, path, body=None, header=""):
-    data = "" if body is None else json.dumps(body)
-    head = f"{'POST' if data else 'GET'} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
-    return exchange(uid, port, f"{head}{header}Content-Length: {len(data)}\r\n\r\n{data}".encode())
-
-
-def is_ready(admin_port):
-    with contextlib.suppress(ConnectionRefusedError):
-        return " 200 " in http(NOBODY, admin_port, "/readyz")
-    return False
 
 
 def redis(uid, port, *commands):
@@ -299,50 +272,6 @@ def test_no_client_sends_its_password_to_a_port_whose_account_has_changed(tmp_pa
     for listener in listeners:
         while select.select([listener], [], [], 0)[0]:
             assert first_bytes(listener) == b""
-
-
-PLUGIN = """
-from twisted.application.internet import TCPServer
-from twisted.application.service import MultiService
-from twisted.internet import reactor
-from twisted.internet.protocol import Factory, Protocol
-from twisted.python import log
-from txraft.frontend import Host, LineConnection, set_tls
-from txraft.interfaces import IStateMachinePlugin
-from txraft.kv.store.machine import KeyValueMachine
-from zope.interface import implementer
-
-class Greeter(Protocol):
-    def connectionMade(self):
-        # Twisted would drop a buffered write at a half-close.
-        self.transport.getHandle().send(b"secret")
-
-    def dataReceived(self, data):
-        log.msg(f"got {data}")
-
-class Lines(LineConnection):
-    async def answer(self, line):
-        return b"secret"
-
-@implementer(IStateMachinePlugin)
-class Plugin:
-    name, description = "own", "Has three ports."
-
-    def build(self, options):
-        return KeyValueMachine()
-
-    def service(self, node, machine, options):
-        service, host = MultiService(), Host(node)
-        private, public = Factory.forProtocol(Greeter), Factory.forProtocol(Greeter)
-        set_tls(public, "off")
-        host.listen(Lines, port=int(options["own_lines"]))
-        for port, factory in (options["own_private"], private), (options["own_public"], public):
-            TCPServer(int(port), factory, interface="localhost").setServiceParent(service)
-        host.setServiceParent(service)
-        return service
-
-plugin = Plugin()
-"""
 
 
 def test_a_plugins_ports_are_closed_to_another_account_unless_declared_open(tmp_path, stack):

@@ -22,8 +22,7 @@ import threading
 import psutil
 import pytest
 
-from tests.process.security.test_accounts import PLUGIN, REFUSAL, Server
-from tests.support.accounts import NOBODY, exchange, needs_second_account, socket_of
+from tests.support.accounts import NOBODY, PLUGIN, REFUSAL, Server, exchange, needs_second_account, socket_of
 from tests.support.processes import ROOT, run, wait_until
 from txraft.util.system import fcntl
 
