@@ -197,6 +197,7 @@ ACCEPTED = [
     "self.out = sum(json.loads(each) for each in self.tags), sum(0.5 for each in self.tags)",
     "self.out = sum(amount * Decimal(each) / 3 for each in self.tags)",
     "self.out = sum((timedelta(len(each)) * 0.5 for each in self.tags), timedelta())",
+    "self.out = sum(self.prices[each] // 1 for each in self.tags), hash(sum(len(each) for each in self.tags))",
     "self.out = math.fsum(self.prices[each] for each in self.tags), sum(self.prices.values())",
     "self.out = sum(self.prices[each] for each in sorted(self.tags))",
     "self.out = round(sum(self.prices[each] for each in self.tags), 2)",

@@ -82,8 +82,8 @@ _ENCODERS = re.compile(
 ).fullmatch
 _TEXTUAL = re.compile(r"(en|de)code|hex|lower|upper|casefold|title|[lr]?(strip|just)|replace|remove\w+fix").fullmatch
 """Like `_ENCODERS`, these methods of strings keep all labels, while the result of any other call is `opaque`."""
-_KINDS = {f"{it.__module__}.{it.__name__}": it for it in (range, int, float, str, Decimal, Fraction, timedelta, UUID)}
-_KINDS |= dict.fromkeys(("datetime.datetime", "datetime.datetime.fromtimestamp"), datetime)
+_CLASSES = range, int, float, str, Decimal, Fraction, datetime, timedelta, UUID
+_KINDS = {f"{it.__module__}.{it.__name__}": it for it in _CLASSES} | {"datetime.datetime.fromtimestamp": datetime}
 _NAIVE, _LOCAL = datetime.min, object()
 """The `live` of a datetime that certainly has no time zone, and of one just converted to the host's time zone."""
 _TESTS_ZONE = re.compile(r"\.tzinfo|utcoffset|is_naive|is_aware").search
@@ -309,9 +309,10 @@ def kind_of_set(frame: Frame, operand: Value) -> Any:
 def kind_of_result(left: Value, operator: ast.operator, right: Value) -> Any:
     """Return the class of the result of arithmetic, or of an operation on strings. None if it is unknown."""
     kinds = {each.type for each in (left, right) if not each.is_a(int)}
-    if kinds == {float, None} or not kinds:
-        return float if kinds or isinstance(operator, ast.Div) else int
-    return kinds.pop() if len(kinds) == 1 and kinds <= {float, str, Decimal, Fraction} else None
+    if kinds in (set(), {float}, {float, None}):
+        # `//` gives a whole number, which isn't rounded in a sum.
+        return float if isinstance(operator, ast.Div) or (kinds and not isinstance(operator, ast.FloorDiv)) else int
+    return kinds.pop() if len(kinds) == 1 and kinds <= {str, Decimal, Fraction} else None
 
 
 def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> Value | None:
@@ -320,9 +321,9 @@ def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> V
     match name:
         case "builtins.len" | "builtins.bool":
             return Value(opaque(first.own_labels), int)
-        case "builtins.sum" if frame.item(first).is_a(float):
-            labels = opaque(call.labels) | frame.run.items
-            return Value(labels | recast(frame.order_of(first, source), Cause.ROUNDING), float)
+        case "builtins.sum" if (item := frame.item(first)).is_a(numbers.Number):
+            order = frame.order_of(first, source) if item.is_a(float) else NO_LABELS
+            return Value(opaque(call.labels) | frame.run.items | recast(order, Cause.ROUNDING), item.type)
         case "builtins.round":
             return Value(without(call.labels, Cause.ROUNDING), first.kind if len(call.arguments) > 1 else int)
         case "builtins.min" | "builtins.max":
