@@ -237,6 +237,12 @@ CONTAINERS = {
         ROOF.replace("Floor", ""),
     ),
     "a stored default": case(TAG, TAGGED.format("tags", "  # here")),
+    "a replaced default": case(TAG, TAGGED.format("tags or []", "")),
+    "a default of the class": case(
+        TAG,
+        TAGGED.format("[]", "").replace("class Tags():", "class Base:\n    tags = []")
+        + helper("Tags", "(self): super().__init__()", base="Base"),
+    ),
     "a copied default": case(TAG, TAGGED.format("list(tags)", "")),
 }
 

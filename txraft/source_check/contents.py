@@ -70,7 +70,7 @@ class Contents:
 
     def is_field(self, kind: type, name: str) -> bool:
         """Return whether the objects of a plain class have their own attribute of this name."""
-        return name in self._assigned_in(kind) or (kind, name, 0) in self._values
+        return self.is_plain(kind) and (name in self._assigned_in(kind) or (kind, name, 0) in self._values)
 
     def at(self, place: State) -> Value:
         """Return what all values in a place have in common, or `NOTHING` if none has been stored."""

@@ -355,9 +355,8 @@ class Frame(abstract.ABC):
 
     def call_special(self, owner: Value, name: str, *arguments: Value) -> Value | None:
         """Call a special method, such as `__getitem__`. Return None if the user hasn't written it."""
-        if type(getattr(owner.type, name, None)) is not types.FunctionType:
-            return None
-        if not (method := self.attribute(owner, name)).callees:
+        is_python = type(getattr(owner.type, name, None)) is types.FunctionType
+        if not (is_python and (method := self.attribute(owner, name)).callees):
             return None
         return self.call(method, Arguments(None, [*arguments], {}), is_repeated=type(owner.place) is not State)
 
