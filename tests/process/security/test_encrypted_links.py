@@ -256,7 +256,7 @@ def test_a_new_authority_needs_no_restart(tmp_path: pathlib.Path, stack: context
     replace(lambda server_id: {name: (new / server_id / name).read_text() for name in ("server.pem", "server.key")})
     reconnect(follower, leader, "all-have-new-ones")
     for server in servers:
-        ENCRYPTION[server.client_port] = encryption(new / STRANGER)
+        ENCRYPTION[server.client_port] = encryption(new / f"127.0.0.1:{server.rpc_port}")
     replace(lambda server_id: {"ca.pem": (new / "ca.pem").read_text()})
     reconnect(follower, leader, "the-old-one-is-taken-out")
     for server in servers:
