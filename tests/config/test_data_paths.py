@@ -79,6 +79,36 @@ def test_a_new_or_moved_or_copied_directory_is_accepted(plan, tmp_path, with_dat
     assert plan("data_dir=data", TXRAFT_DATA_DIR="new").config.data_dir == str(tmp_path / "new")
 
 
+def test_a_damaged_state_file_counts_as_this_servers_unless_a_variable_sets_the_id(plan, tmp_path):
+    give_state(tmp_path / "data/raft.state")
+    os.truncate(tmp_path / "data/raft.state", 30)
+    assert "is damaged or unreadable" in refusal(plan, "data_dir=data", TXRAFT_DATA_DIR="new")
+    assert plan("data_dir=data", TXRAFT_RPC_PORT="29923").config.data_dir == str(tmp_path / "new")
+
+
+@pytest.mark.full
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("with_data", "closed", "is_refused"),
+    [(["a/data"], "a/data", True), (["a/data", "new"], "new", False), ([], "a", False)],
+)
+def test_a_directory_of_a_different_account(tmp_path, with_data, closed, is_refused):
+    (tmp_path / "raft.conf").write_text("servers=127.0.0.1\ndata_dir=a/data")
+    (tmp_path / "a").mkdir()
+    for name in with_data:
+        give_state(tmp_path / name / "raft.state")
+    # Permissions apply to root only without its capabilities.
+    limited = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
+    (tmp_path / closed).chmod(0)
+    done = run([*limited, "env", "TXRAFT_DATA_DIR=new", *TWISTD, "raftcore", "--check-config"], tmp_path)
+    (tmp_path / closed).chmod(0o700)
+    assert ("is damaged or unreadable" in done.stderr, done.returncode) == (is_refused, int(is_refused))
+
+
+def test_a_hidden_value_that_is_not_a_path_is_ignored(plan, tmp_path):
+    assert plan("data_dir=a\0b", TXRAFT_DATA_DIR="new").config.data_dir == str(tmp_path / "new")
+
+
 def test_set_is_a_deliberate_choice(plan, tmp_path):
     give_state(tmp_path / "data/raft.state")
     assert plan("data_dir=data", "data_dir=third", TXRAFT_DATA_DIR="new").config.data_dir == str(tmp_path / "third")
@@ -131,7 +161,7 @@ def test_similar_paths_are_accepted(plan, path):
 def test_a_server_with_data_keeps_its_path_until_its_disk_is_replaced(plan, tmp_path, file):
     give_state(tmp_path / file)
     [warning] = plan("data_dir=.\nlog_file=var/log/raft").warnings()
-    assert "logrotate" in warning
+    assert "logrotate" in warning and "this path is refused" in warning
     os.remove(tmp_path / file)
     assert "is a place for log messages" in refusal(plan, "data_dir=.\nlog_file=var/log/raft")
 
@@ -157,15 +187,23 @@ def test_data_in_a_directory_of_the_earlier_expansion_is_not_abandoned(plan, tmp
 
 
 @pytest.mark.gate
-@pytest.mark.skipif(not os.path.exists("/proc"), reason="`mv -T` needs Linux")
 @pytest.mark.parametrize("exists", [False, True])
-def test_the_command_in_the_refusal_moves_the_data(plan, tmp_path, exists):
-    text = "data_dir=${UNSET:-$HOME/my share}/raft"
-    give_state(tmp_path / "$HOME/my share/raft/raft.state")
+def test_the_command_in_the_refusal_moves_the_data_and_keeps_the_old_path_valid(plan, tmp_path, exists):
+    text, old = "data_dir=${UNSET:-$HOME/my share}/raft", tmp_path / "$HOME/my share/raft/raft.state"
+    give_state(old)
     if exists:
         (tmp_path / "ann/my share/raft").mkdir(parents=True)
-    subprocess.run(refusal(plan, text).split("`")[1], shell=True, check=True)
-    assert os.path.isfile(plan(text).config.core_map_file)
+    command = refusal(plan, text).split("`")[1]
+    assert [subprocess.run(command, shell=True, capture_output=True).returncode for _ in range(2)] == [0, 1]
+    assert plan(text).config.core_map_file == str(old.resolve())
+    # The operator's $HOME may not be the server's.
+    assert f"Set data_dir to '{old.resolve().parent}'" in refusal(plan, text, HOME=str(tmp_path / "service"))
+
+
+def test_the_refusal_does_not_suggest_a_path_that_has_other_data(plan, tmp_path):
+    give_state(tmp_path / "$HOME/raft/raft.state")
+    give_state(tmp_path / "ann/raft/raft.state")
+    assert str(tmp_path / "ann") not in refusal(plan, "data_dir=${UNSET:-$HOME}/raft")
 
 
 @pytest.mark.full

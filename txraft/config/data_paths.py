@@ -28,6 +28,15 @@ def has_started(core_map_file: str | None) -> bool:
     return core_map_file is not None and os.path.exists(core_map_file)
 
 
+def is_absent(path: str) -> bool:
+    """Return True if `path` doesn't exist, and False if it does, or if only a different account could tell."""
+    try:
+        os.stat(path)
+    except (OSError, ValueError) as error:
+        return not isinstance(error, PermissionError)
+    return False
+
+
 def _has_segments(log_file: str) -> bool:
     return bool(glob.glob(f"{glob.escape(log_file)}.{'[0-9]' * 16}"))
 
@@ -61,17 +70,19 @@ def abandoned_data(name: str, text: str, directory: str, path: str | None) -> st
     :param path: what `text` means now, or None if it is invalid.
     """
     old = next((each for each in _meanings(name, text, directory) if each != path and _holds_data(each)), None)
-    if old is None:
+    if old is None or (path and os.path.realpath(old) == os.path.realpath(path)):
         return ""
-    action = "move that data to the path that you mean"
-    if path and os.path.isdir(old) and not old.startswith(path + os.sep) and not path.startswith(old + os.sep):
-        # Without -T, `mv` would nest the data in an existing directory, and the server would start empty.
-        action = f"run `mkdir -p {shlex.quote(os.path.dirname(path))} && mv -T {shlex.join([old, path])}`"
-    # The advice includes the absolute path, because the server's $HOME may differ from the operator's.
-    return (
-        f"there is data in {old!r}, because an earlier release took {name}={text} literally. Stop the server, "
-        f"{action}, and set {name} to {repr(path) if path else 'that path'}"
-    )
+    problem = f"there is data in {old!r}, because an earlier release took {name}={text} literally"
+    if os.path.islink(old):
+        return f"{problem}. Set {name} to {os.path.realpath(old)!r}"
+    if not path or _holds_data(path):
+        return f"{problem}. Stop the server, move that data to an unused path, and set {name} to that path"
+    if not os.path.isdir(old):
+        return f"{problem}. Stop the server, and move that data to {path!r}"
+    # `rmdir` keeps `mv` from nesting the data in an existing directory. The link keeps this check effective, since the
+    # server's $HOME may differ from the operator's, and lets the earlier release find the data after a rollback.
+    command = "mkdir -p {1} && rmdir {1} && mv {0} {1} && ln -s {1} {0}".format(shlex.quote(old), shlex.quote(path))
+    return f"{problem}. Stop the server, and run `{command}`"
 
 
 def hidden_state_files(
@@ -104,11 +115,10 @@ def hidden_state_files(
 
 def data_among_messages(config: Config) -> ConfigError | None:
     """Return an error for the first data path that is in a place for log messages, such as /var/log or /dev/stdout."""
-    system_logs = os.path.realpath("/var/log") + "/"
     for name in ("data_dir", "log_file", "core_map_file", "snapshot_dir"):
         path = getattr(config, name)
         real = os.path.realpath(path)
-        if _FOR_MESSAGES.search(f"{path}/") or _FOR_MESSAGES.search(f"{real}/") or f"{real}/".startswith(system_logs):
+        if _FOR_MESSAGES.search(f"{path}/") or _FOR_MESSAGES.search(f"{real}/"):
             return ConfigError(
                 f"{name}={path!r}{'' if real == path else f', which leads to {real!r},'} is a place for log messages, "
                 "which get rotated or deleted, but this key says where your data is stored",
@@ -125,12 +135,6 @@ def refuse_new_data_among_messages(config: Config) -> None:
     """
     error = data_among_messages(config)
     # A log without a state file suggests an unmounted disk, which the store reports. Our advice would abandon that log.
-    if error is None or _has_segments(config.log_file):
-        return
-    try:
-        os.stat(config.core_map_file)
-    except PermissionError:
-        return  # Only the server's user can tell whether there is data.
-    except OSError:
-        action = "Remove the setting, or choose a path such as /var/lib/txraft. For messages, use `twistd --logfile`"
-        raise ConfigError(f"{error.problem}. {action}", error.where) from None
+    if error and is_absent(config.core_map_file) and not _has_segments(config.log_file):
+        action = "Remove the setting, or choose a path in /var/lib/txraft. For messages, use `twistd --logfile`"
+        raise ConfigError(f"{error.problem}. {action}", error.where)

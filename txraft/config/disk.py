@@ -8,6 +8,7 @@ import os
 import secrets
 import time
 
+from txraft.config.data_paths import is_absent
 from txraft.config.keys import Config
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.errors import ConfigError, StorageError
@@ -87,14 +88,19 @@ def refuse_hidden_data(config: Config) -> None:
 
     :raises ConfigError: the configured paths have no data, but those that a variable overrides do.
     """
-    if os.path.exists(config.core_map_file):
+    if not is_absent(config.core_map_file):
         return
+    is_id_from_file = {"TXRAFT_SERVER_ID", "TXRAFT_INTERFACE", "TXRAFT_RPC_PORT"}.isdisjoint(config.places.values())
     for path, (variable, value) in config.hidden_state_files.items():
-        if os.path.exists(path) and stored_ids(config, path)[0] == config.server_id:
+        if is_absent(path) or not os.path.isdir(os.path.dirname(path)):
+            continue
+        server_id, _ = stored_ids(config, path)
+        # Data with an unreadable id probably belongs to the server that raft.conf describes.
+        if server_id == config.server_id or (not server_id and is_id_from_file):
             raise ConfigError(
-                f"this variable hides the data of server {config.server_id}: {path!r} exists, but "
-                f"{config.core_map_file!r} doesn't. Unset the variable, or set it to {value!r}. To start empty on "
-                "purpose, move the old data away",
+                f"this variable hides the data of server {config.server_id}: {config.core_map_file!r} doesn't exist, "
+                f"and {path!r} {'does' if server_id else 'is damaged or unreadable'}. Unset the variable, or set it "
+                f"to {value!r}. If that data is an outdated copy, or to start empty on purpose, move it away instead",
                 variable,
             )
 

@@ -445,7 +445,7 @@ class _Reading:
                 self.refuse(
                     f"{name} has `$`, a backtick or quotes inside a ${{NAME:-default}}, and the plugin would receive "
                     "them literally, unlike in a shell. Put the value that you want into an environment variable, and "
-                    f"write {name}=$VARIABLE",
+                    f"write {name}=$VARIABLE. If your cluster already ran with this setting, it used the literal value",
                     name,
                 )
 

@@ -69,6 +69,6 @@ def warnings(config: Config) -> list[str]:
     """Return a warning for each setting that works, but probably not as the user intended."""
     known = {**KEYS, **config.machine_keys}
     by_key = {name: known[name].doubt(name, text) for name, text in config.texts.items() if name in known}
-    misplaced = data_among_messages(config)
-    on_paths = [f"{misplaced}. Exclude it from logrotate, or stop the server and move the data"] if misplaced else []
+    advice = "Stop the server and move the data, before logrotate deletes it. After a disk loss, this path is refused"
+    on_paths = [f"{misplaced}. {advice}"] if (misplaced := data_among_messages(config)) else []
     return [*config.warnings, *on_paths, *(f"{config.places[name]}: {text}" for name, text in by_key.items() if text)]
