@@ -105,8 +105,12 @@ def test_a_directory_of_a_different_account(tmp_path, with_data, closed, is_refu
     assert ("is damaged or unreadable" in done.stderr, done.returncode) == (is_refused, int(is_refused))
 
 
-def test_a_hidden_value_that_is_not_a_path_is_ignored(plan, tmp_path):
-    assert plan("data_dir=a\0b", TXRAFT_DATA_DIR="new").config.data_dir == str(tmp_path / "new")
+@pytest.mark.full
+@pytest.mark.process
+def test_a_hidden_path_that_the_locale_cannot_encode_is_ignored(tmp_path):
+    (tmp_path / "raft.conf").write_bytes("servers=127.0.0.1\ndata_dir=données".encode())
+    variables = ["LC_ALL=C", "PYTHONUTF8=0", "TXRAFT_DATA_DIR=new"]
+    assert run(["env", *variables, *TWISTD, "raftcore", "--check-config"], tmp_path).returncode == 0
 
 
 def test_set_is_a_deliberate_choice(plan, tmp_path):
