@@ -129,6 +129,12 @@ def test_a_dialled_socket_that_has_gone_is_not_mistaken_for_its_listener_or_for_
         dialled_uid(client)
 
 
+def test_an_ordinary_connection_does_not_list_the_interfaces(dial, monkeypatch):
+    """That takes milliseconds on a host with many containers."""
+    monkeypatch.delattr(socket, "if_nameindex")
+    assert dialled_uid(dial()[0]) == UID
+
+
 def test_this_system_names_peers():
     assert can_name_peers()
 
@@ -193,6 +199,7 @@ class Hiding:
 
     def hide(self, connected):
         self.accepted = accepted = self.port.accept()[0]
+        self.port.close()
         os.fchown(accepted.fileno(), NOBODY, -1)
         if self.discards:
             accepted.send(b"a forged answer")
@@ -222,6 +229,30 @@ task.react(main)
 @pytest.mark.skipif(not shutil.which("ip"), reason="needs ip")
 def test_a_dialled_socket_that_hides_behind_another_interface_is_not_mistaken_for_nat():
     assert in_namespace(["--net"], HIDDEN).splitlines() == ["the account nobody", "an unknown account"]
+
+
+COOKIES = """
+import os, socket
+from tests.support.accounts import NOBODY, socket_of
+from txraft.net.socket_owners import dialled_uid
+
+assert os.system("ip link set lo up && echo 2 >/proc/sys/net/ipv4/tcp_syncookies") == 0
+port, client = socket_of(NOBODY), socket.socket()
+port.bind(("127.0.0.1", 0))
+port.listen()
+# This delays the handshake's last packet, which a full backlog would drop.
+client.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
+client.connect(port.getsockname())
+print(dialled_uid(client))
+"""
+
+
+@pytest.mark.full
+@pytest.mark.process
+@needs_second_account
+@pytest.mark.skipif(not shutil.which("ip"), reason="needs ip")
+def test_a_connection_that_has_only_a_syn_cookie_belongs_to_its_listener():
+    assert in_namespace(["--net"], COOKIES) == str(NOBODY)
 
 
 REDIRECTED = """

@@ -22,7 +22,7 @@ _REPLY = struct.Struct("=4xH11xB62xII")
 """The type of the message, and the socket's state, uid and inode."""
 _OPEN_STATES = 1, 4, 5
 """ESTABLISHED, and FIN_WAIT1 and FIN_WAIT2 for a peer that has half-closed."""
-_ESTABLISHED, _SYN_RECV, _LISTEN = 1, 3, 10
+_ESTABLISHED, _SYN_RECV = 1, 3
 _LOOPBACK = 1
 """The index of the loopback interface. Naming it in a request also finds a socket that is bound to it."""
 
@@ -54,20 +54,26 @@ def dialled_uid(connection: Any) -> int | None:
     there, here = connection.getpeername(), connection.getsockname()
     if not is_loopback(there[0].removeprefix("::ffff:")):
         return None
-    # A socket that is bound to an interface is found only under that interface.
-    for interface, _ in socket.if_nameindex():
-        # The listener comes first: if the connection is still queued afterwards, that listener hasn't been replaced.
-        listener, found = _find(there, (here[0], 0), interface), _find(there, here, interface)
-        if found is None or found[0] == _LISTEN:
-            continue
-        state, uid, inode = found
-        if inode:
-            return uid
-        if listener is None or state not in (_ESTABLISHED, _SYN_RECV):
-            raise ConnectionError("the server has closed the connection")
-        return listener[1]
+    uid = _acceptor_uid(there, here, _LOOPBACK)
+    if uid is None:
+        # A socket that is bound to an interface is found only under that interface.
+        uids = (_acceptor_uid(there, here, interface) for interface, _ in socket.if_nameindex())
+        uid = next((each for each in uids if each is not None), None)
     connection.getpeername()  # This raises if the socket is missing because the connection was reset.
-    return None
+    return uid
+
+
+def _acceptor_uid(there: End, here: End, interface: int) -> int | None:
+    # The listener comes first: if the connection is still queued afterwards, that listener hasn't been replaced.
+    listener, found = _find(there, (here[0], 0), interface), _find(there, here, interface)
+    if found is None:
+        return None
+    state, uid, inode = found
+    if inode:  # The accepted socket, or the listener if it has only sent a SYN cookie.
+        return uid
+    if listener is None or state not in (_ESTABLISHED, _SYN_RECV):
+        raise ConnectionError("the server has closed the connection")
+    return listener[1]
 
 
 def owner(local: End, remote: End) -> int | None:
