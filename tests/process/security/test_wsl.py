@@ -40,7 +40,7 @@ ip rule del priority 0
 ip rule add priority 0 iif loopback0 ipproto tcp lookup local
 ip rule add priority 1 ipproto tcp lookup 127
 """
-WINDOWS_PORTS = range(61000, 62000)
+WINDOWS_PORTS, UNRECOGNIZED_PORTS = range(61000, 62002), (62000, 62001)
 CLONE_NEWNET, TUNSETIFF, TUN_WITHOUT_HEADER = 0x40000000, 0x400454CA, 0x1001
 
 
@@ -59,7 +59,7 @@ def switch(linux, windows):
             packet = os.read(source, 65536)
             if packet[0] != 0x45:
                 continue
-            if source == windows and packet[33] == 2:
+            if source == windows and packet[33] == 2 and int.from_bytes(packet[20:22]) not in UNRECOGNIZED_PORTS:
                 # Turn `mss,nop,nop,sackOK,nop,wscale` into Windows' `mss,nop,wscale,nop,nop,sackOK`.
                 packet = packet[:44] + packet[48:52] + packet[44:48]
             os.write(windows if int.from_bytes(packet[22:24]) in WINDOWS_PORTS else linux, packet)
@@ -67,7 +67,7 @@ def switch(linux, windows):
 
 def imitate(directory, stack):
     windows = enter_new_network("echo 0 >tcp_timestamps; echo 61000 61999 >ip_local_port_range")
-    browser, program = stack.enter_context(socket_of(NOBODY)), stack.enter_context(socket_of(NOBODY))
+    browser, program, *unrecognized = (stack.enter_context(socket_of(NOBODY)) for _ in range(4))
     threading.Thread(target=switch, args=(enter_new_network(), windows), daemon=True).start()
     (directory / "own.py").write_text(PLUGIN)
     server = Server(directory, stack, "state_machine=own:plugin own_private={} own_public={} own_lines={}")
@@ -80,6 +80,14 @@ def imitate(directory, stack):
     assert program.recv(100) == b"secret"
     assert [exchange(uid, private, b"") for uid in (0, NOBODY)] == ["secret", ""]
     assert REFUSAL.format(server.ports[2]) in exchange(NOBODY, server.ports[2], b"?\n")
+
+    # If Windows changes its SYN, the advice must fit, even for a caller that hasn't sent anything yet.
+    requests = (server.admin_port, b"GET / HTTP/1.0\r\n\r\n"), (server.ports[2], b"")
+    for connection, own_port, (port, request) in zip(unrecognized, UNRECOGNIZED_PORTS, requests, strict=True):
+        connection.bind(("127.0.0.1", own_port))
+        connection.connect(("127.0.0.1", port))
+        connection.sendall(request)
+        assert b"(in WSL, from Linux), or " in connection.makefile("rb").read()
 
     # A Linux account gains nothing by having no socket that the server can find.
     server.process.send_signal(signal.SIGSTOP)
