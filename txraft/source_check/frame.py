@@ -46,7 +46,7 @@ from txraft.source_check.values import (
 )
 
 if TYPE_CHECKING:
-    from txraft.source_check.interpreter import Run
+    from txraft.source_check.run import Run
 
 CHANGES = "<changes>"
 """A pseudo-variable whose labels are the `Change`s that may have happened on the way to the current statement."""

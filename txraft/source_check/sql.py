@@ -12,8 +12,9 @@ from typing import Any
 
 from txraft.errors import InvalidStatement
 from txraft.source_check.frame import Effects
-from txraft.source_check.interpreter import Interpreter, Run
+from txraft.source_check.interpreter import Interpreter
 from txraft.source_check.ledger import Ledger
+from txraft.source_check.run import Run
 from txraft.source_check.source import Project, Site
 from txraft.source_check.values import NOTHING, UNKNOWN, Arguments, Callee, Value, Variable
 
