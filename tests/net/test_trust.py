@@ -13,7 +13,7 @@ from tests.support.certificates import Made, write_tls_dir
 from txraft.net.client_tls import make_context
 from txraft.net.credentials import client_credentials, read_credentials
 from txraft.net.tls import HandshakeFailed, Tls
-from txraft.net.trust import WAY_BACK, certificates_in, trusted_among
+from txraft.net.trust import WAY_BACK, certificates_in, chain_for, trusted_among
 
 US = "127.0.0.1:29922"
 
@@ -89,6 +89,7 @@ def shake_hands(directory, peer_directory, role):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if is_server else ssl.PROTOCOL_TLS_SERVER)
     context.check_hostname = False
     context.load_verify_locations(cadata=ROOT.pem.decode())
+    context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(f"{peer_directory}/tls.crt", f"{peer_directory}/tls.key")
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     peer = context.wrap_bio(there, back, server_side=not is_server)
@@ -126,9 +127,20 @@ def test_another_certificate_under_the_root_is_refused_until_only_the_root_is_li
     assert shake_hands(own, printer, role) == "TLSv1.3"
 
 
-def test_a_server_sends_the_intermediate_authorities_that_are_only_in_its_ca_pem(tmp_path):
-    write_tls_dir(tmp_path, leaf(LOW), [], [LOW, MIDDLE, ROOT])
-    assert shake_hands(tmp_path, write_tls_dir(tmp_path / "peer", leaf(LOW), [LOW], []), "server") == "TLSv1.3"
+@pytest.mark.parametrize("role", ["server", "twisted client", "ssl client"])
+@pytest.mark.parametrize("has_ids", [False, True])
+def test_a_peer_with_only_the_root_gets_the_intermediates_that_are_only_in_our_ca_pem(tmp_path, role, has_ids):
+    write_tls_dir(tmp_path, Made("n1", LOW, [f"txraft://{US}"], has_ids=has_ids), [], [ROOT, LOW, MIDDLE])
+    assert shake_hands(tmp_path, write_tls_dir(tmp_path / "peer", leaf(LOW), [LOW], []), role) == "TLSv1.3"
+
+
+def test_a_client_adds_only_its_own_issuers_and_only_those_that_openssl_would_omit():
+    def added(own, *listed):
+        return chain_for(*(certificates_in(b"".join(each.pem for each in file)) for file in (own, listed)))
+
+    own = Made("app", LOW, is_authority=False, has_ids=True)
+    assert added([own], ROOT, PRINTERS, MIDDLE, LOW) == certificates_in(LOW.pem + MIDDLE.pem)
+    assert added([own], ROOT, LOW) == added([own, LOW], ROOT, MIDDLE, LOW) == []
 
 
 def test_a_file_may_have_comments_crlf_a_key_a_revocation_list_and_disabled_certificates():

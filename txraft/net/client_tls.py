@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import Any
 
-from txraft.net.trust import certificates_in, trusted_among
+from txraft.net.trust import certificates_in, chain_for, trusted_among
 from txraft.util.signals import raise_if_from_handler
 from txraft.util.watched import Watched, stamp
 
@@ -132,17 +133,36 @@ def _load(directory: str) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     path = authority
     try:
-        with open(authority, "rb") as file:
-            context.load_verify_locations(cadata=b"".join(trusted_among(certificates_in(file.read()))))
+        listed = _certificates(authority)
+        context.load_verify_locations(cadata=b"".join(trusted_among(listed)))
         path = certificate
         if not has_only_authority(directory):
             # Passing a password stops OpenSSL from prompting for one at the terminal.
             context.load_cert_chain(certificate, key, password="")
+            own = _certificates(certificate)
+            if chain := chain_for(own, listed):
+                _load_chain(context, [*own, *chain], key)
     except OSError as error:
         raise ValueError(f"tls_dir: {path} or its key can't be used: {error.strerror or error}") from None
     except ValueError:
         raise ValueError(f"tls_dir: {path} has no certificate in PEM format; convert it with `openssl x509`") from None
     return context
+
+
+def _certificates(path: str) -> list[bytes]:
+    with open(path, "rb") as file:
+        return certificates_in(file.read())
+
+
+def _load_chain(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
+    """Replace the context's certificate with a longer chain. `ssl` reads a chain only from a file."""
+    import tempfile  # Slow to import, and rarely needed.
+
+    # On a read-only file system, keep the short chain, which every server with the same ca.pem accepts.
+    with suppress(OSError), tempfile.TemporaryDirectory() as directory:
+        with open(path := os.path.join(directory, "chain.pem"), "w", encoding="ascii") as file:
+            file.writelines(map(ssl.DER_cert_to_PEM_cert, chain))
+        context.load_cert_chain(path, key, password="")
 
 
 class Encryption:

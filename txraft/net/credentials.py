@@ -21,7 +21,7 @@ from OpenSSL import SSL, crypto
 from txraft.net.certificates import is_by_raftctl, names_in, server_id_in, server_ids_in
 from txraft.net.client_tls import has_only_authority, own_files
 from txraft.net.refused import FILE, read_refused, refused_name
-from txraft.net.trust import WAY_BACK, trusted_among
+from txraft.net.trust import WAY_BACK, certificates_in, chain_for, trusted_among
 from txraft.util.text import decode
 
 CertificateCheck = Callable[[SSL.Connection, crypto.X509, int, int, int], bool]
@@ -70,8 +70,7 @@ class Credentials:
 
     @trusted.default
     def _select_trusted(self) -> tuple[x509.Certificate, ...]:
-        listed = [each.public_bytes(Encoding.DER) for each in self.authorities]
-        return tuple(map(x509.load_der_x509_certificate, trusted_among(listed)))
+        return tuple(map(x509.load_der_x509_certificate, trusted_among(_der(self.authorities))))
 
     def why_untrusted(self, certificate: x509.Certificate) -> str:
         """Explain the refusal of a chain that ends with `certificate`, if `ca.pem` has its issuer. Else return ""."""
@@ -154,9 +153,15 @@ def client_credentials(directory: str) -> Credentials:
         return Credentials(None, None, _certificates(_read(paths[2]), f"tls_dir: {paths[2]}"))
     certificate, key, authorities = map(_read, paths)
     try:
-        return load_credentials(certificate, key, authorities, [os.path.basename(path) for path in paths])
+        loaded = load_credentials(certificate, key, authorities, [os.path.basename(path) for path in paths])
     except ValueError as error:
         raise ValueError(f"tls_dir: {directory}: {error}") from None
+    chain = chain_for(certificates_in(certificate.encode()), _der(loaded.authorities))
+    return attrs.evolve(loaded, chain=tuple(map(x509.load_der_x509_certificate, chain))) if chain else loaded
+
+
+def _der(certificates: Sequence[x509.Certificate]) -> list[bytes]:
+    return [each.public_bytes(Encoding.DER) for each in certificates]
 
 
 def _read(path: str) -> str:
