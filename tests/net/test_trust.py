@@ -127,6 +127,16 @@ def test_another_certificate_under_the_root_is_refused_until_only_the_root_is_li
     assert shake_hands(own, printer, role) == "TLSv1.3"
 
 
+def test_an_untrusted_certificate_with_a_name_in_latin_1_is_an_ordinary_refusal(tmp_path):
+    write_tls_dir(tmp_path, leaf(MIDDLE), [], [ROOT, MIDDLE])
+    printer = leaf(Made("Muller"))
+    # Replace the issuer's UTF8String with a T61String, which only OpenSSL can parse.
+    changed = certificates_in(printer.pem)[0].replace(b"\x0c\x06Muller", b"\x14\x06M\xfcller")
+    printer.pem = ssl.DER_cert_to_PEM_cert(changed).encode()
+    with pytest.raises(HandshakeFailed, match="not from an authority"):
+        shake_hands(tmp_path, write_tls_dir(tmp_path / "peer", printer, [], []), "server")
+
+
 @pytest.mark.parametrize("role", ["server", "twisted client", "ssl client"])
 @pytest.mark.parametrize("has_ids", [False, True])
 def test_a_peer_with_only_the_root_gets_the_intermediates_that_are_only_in_our_ca_pem(tmp_path, role, has_ids):

@@ -76,6 +76,8 @@ _WHY_INVALID = {
 }
 """Explanations by OpenSSL's verification error code. Any other code is reported as an untrusted issuer."""
 
+_UNPARSABLE = (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
+"""What `cryptography` raises for a certificate that only OpenSSL can parse, such as one with a name in Latin-1."""
 
 _WHY_NO_CLIENT = (
     ("did not return a certificate", "it presented no certificate: make one with `raftctl certs --client NAME`"),
@@ -188,7 +190,9 @@ class Tls:
         """
         if not is_valid:
             whose = "its certificate" if depth == 0 else "the certificate of its authority"
-            why = _WHY_INVALID.get(error) or self._why_untrusted(certificate.to_cryptography())
+            why = _WHY_INVALID.get(error)
+            with suppress(*_UNPARSABLE):
+                why = why or self._why_untrusted(certificate.to_cryptography())
             raise HandshakeFailed(f"{whose} {why or 'is not from an authority in our ca.pem'}")
         if (
             depth == 0
@@ -198,7 +202,7 @@ class Tls:
             raise HandshakeFailed(f"refused.txt in our tls_dir names {name}")
         if depth == 0 and (client := connection.get_app_data()) and client.factory.admits is not None:
             # A server can parse its own certificate, so one that only OpenSSL can parse is a client's.
-            with suppress(ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+            with suppress(*_UNPARSABLE):
                 parsed = certificate.to_cryptography()
                 client.server_ids = () if operator_in(parsed) else server_ids_in(parsed)
             if why := client.why_not_member():
