@@ -25,7 +25,7 @@ from twisted.internet.task import Clock
 
 from tests.support.client_bank import Bank
 from tests.support.processes import wait_until
-from tests.support.socket_server import MAX_COMMAND_BYTES, answer, listening, serve, until_reset
+from tests.support.socket_server import MAX_COMMAND_BYTES, answer, listening, until_reset
 from txraft import Machine, command
 from txraft.client import AsyncClient, DeferredClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
@@ -33,6 +33,7 @@ from txraft.client.connection import CONNECT_S
 from txraft.client.driver import result_of
 from txraft.client.protocol import ClientSettings, Ready
 from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
+from txraft.net.addresses import parse_address
 from txraft.typed.calls.methods import encode_result, signature_of
 from txraft.typed.calls.wire import (
     Command,
@@ -56,9 +57,8 @@ LONG = "x" * MAX_COMMAND_BYTES
 @pytest.fixture
 def client() -> Iterator[_Client]:
     """A client of a server that answers the n-th deposit of a connection with n."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=serve, args=(listener,), daemon=True).start()
-        client = _Client(ClientSettings(f"127.0.0.1:{listener.getsockname()[1]}", 30.0))
+    with listening(answer) as address:
+        client = _Client(ClientSettings(address, 30.0))
         yield client
         client.close()
 
@@ -139,16 +139,16 @@ def test_the_tasks_of_a_pool_share_one_copy_of_a_pickled_client(client: _Client)
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """A host name with the addresses of two servers. The first one doesn't even refuse connections."""
     with (
-        socket.create_server(("127.0.0.1", 0)) as listener,
+        listening(answer) as address,
         socket.create_server(("127.0.0.1", 0), backlog=0) as dead,
         contextlib.ExitStack() as stack,
     ):
-        threading.Thread(target=serve, args=(listener,), daemon=True).start()
         for _ in range(3):
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(dead.getsockname())
-        found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", each.getsockname()) for each in (dead, listener)]
+        ends = dead.getsockname(), parse_address(address, None)
+        found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", end) for end in ends]
         look_up = socket.getaddrinfo
 
         def getaddrinfo(host: str, *arguments: Any, **options: Any) -> Any:
@@ -276,15 +276,14 @@ def test_a_command_with_the_name_close_stays_a_command_and_a_part_has_no_close(c
 class Slow:
     """A server that answers each deposit with its amount, and that of the account `slow` only after `go`."""
 
-    def __init__(self, listener: socket.socket) -> None:
-        self.address = f"127.0.0.1:{listener.getsockname()[1]}"
+    def __init__(self) -> None:
+        self.address = ""
         self.held: SimpleQueue[tuple[socket.socket, Command]] = SimpleQueue()
         self.forgotten: SimpleQueue[int] = SimpleQueue()
         self.sessions = 0
         self.amounts: list[int] = []
-        threading.Thread(target=serve, args=(listener, self._answer), daemon=True).start()
 
-    def _answer(self, connection: socket.socket) -> None:
+    def answer(self, connection: socket.socket) -> None:
         reader: Reader[Request] = Reader(Request, 1 << 20)
         with contextlib.suppress(OSError):
             while data := connection.recv(1 << 16):
@@ -311,8 +310,9 @@ class Slow:
 def slow(monkeypatch) -> Iterator[Slow]:
     # Otherwise, a thread that nobody wakes would only be late.
     monkeypatch.setattr("txraft.client.blocking_connection.LOST_S", 60)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        yield Slow(listener)
+    slow = Slow()
+    with listening(slow.answer) as slow.address:
+        yield slow
 
 
 def in_thread(function, *args) -> Future[Any]:

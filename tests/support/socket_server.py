@@ -25,11 +25,11 @@ from txraft.typed.calls.wire import (
 MAX_COMMAND_BYTES = 1000
 
 
-def serve(listener: socket.socket, handle: Any = None) -> None:
+def _serve(listener: socket.socket, handle: Any) -> None:
     with contextlib.suppress(OSError):
         while True:
             connection, _ = listener.accept()
-            threading.Thread(target=handle or answer, args=(connection,), daemon=True).start()
+            threading.Thread(target=handle, args=(connection,), daemon=True).start()
 
 
 # A client may close its connection before it has read the answer to a `Hello`.
@@ -60,5 +60,11 @@ def answer(connection: socket.socket, leader: str = "") -> None:
 @contextlib.contextmanager
 def listening(handle) -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=serve, args=(listener, handle), daemon=True).start()
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
+        threading.Thread(target=_serve, args=(listener, handle), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{listener.getsockname()[1]}"
+        finally:
+            # `close` doesn't end the thread's `accept` on Linux. The port would stay open, and a stray connection
+            # would fail a later test. macOS refuses this call.
+            with contextlib.suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
