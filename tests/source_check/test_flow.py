@@ -93,6 +93,7 @@ def floors(run, store, take="return self.free.pop()  # here", top="", init=""):
 
 WAITS = "class Wait:\n    jitter: bool = True\n    def delay(self): return random.random() if self.jitter else 1\n"
 WAIT, WAITS = "@dataclass\n" + WAITS, WAITS + "class Even(Wait):\n    jitter = False"
+PAIR = "self.a, self.b = Backoff(False), Backoff(True)"
 FALSE_REFUSALS = {
     "a constant replaces a constant": gate("return self.gate.open()"),
     "a constant replaces one in a container": gate("return self.rows.setdefault(name, Gate()).open()"),
@@ -105,6 +106,7 @@ FALSE_REFUSALS = {
     "a function converts a time": conversion("at = datetime.fromtimestamp(at / 1000, UTC) if at else None", "not at"),
     "a helper converts a time": conversion("at = to_utc(at)"),
     "an operator converts a time": conversion("if at:\n    at /= 1000"),
+    "an attribute converts a time": conversion("if at is not None:\n    at = at.value"),
     "an omitted time": conversion("at = to_utc(at)", mark="  # here"),
     "a time that a search may not find": conversion("at = at.get('at')", mark="  # here"),
     "the cluster's time isn't None": case("self.rows[name] = time.time() if now is None else now"),
@@ -122,6 +124,15 @@ FALSE_REFUSALS = {
     "a constant that is true": backoff("return self.w.delay()", "self.w = Backoff()", mark="  # here"),
     "a constant that a method changes": backoff(
         "return self.w.delay()", "self.w = Backoff(False)", more="def on(self): self.jitter = True", mark="  # here"
+    ),
+    "constants of two attributes": backoff("return self.a.delay()", PAIR),
+    "constants of two containers": backoff(
+        "self.rows[name], self.all = Backoff(False), [Backoff()]\nreturn self.rows[name].delay()"
+    ),
+    "an object that is moved": backoff("self.a = self.b\nreturn self.a.delay()", PAIR, mark="  # here"),
+    "an object that is replaced": backoff("self.a = Backoff(name)\nreturn self.a.delay()", PAIR, mark="  # here"),
+    "a constant that setattr changes": backoff(
+        "setattr(self.a, name, 1)\nreturn self.a.delay()", PAIR, mark="  # here"
     ),
     "constants that differ": backoff(
         "self.rows[1] = Backoff(False)\nself.rows[name] = Backoff(True)\nreturn self.rows[now].delay()", mark="  # here"
@@ -221,6 +232,18 @@ CONTAINERS = {
     "sorted first": floors("self.rows[name].take()", "self.rows[name] = Floor()", "return min(self.free)"),
     "a subclass": floors("self.rows[name].take()", "self.rows[name] = Floor() if now == 1 else Roof()", "pass", ROOF),
     "an unused subclass": floors("self.rows[name].take()", "self.rows[name] = Floor()", "pass", ROOF[:-9]),
+    "a subclass for the log": floors(
+        "self.rows[name].take()", "self.rows[name] = Floor()\nprint(Roof().take())", "pass", ROOF[:-9]
+    ),
+    "a new object beside a stored subclass": floors("Floor().take()", "self.rows[name] = Roof()", "pass", ROOF[:-9]),
+    "a new object of either class": floors("(Floor() if now == 1 else Roof()).take()", "", "pass", ROOF),
+    "an unrelated class for the log": floors(
+        "self.rows[name].take()", "self.rows[name] = name\nprint(Floor().take())", "return time.time()"
+    ),
+    "a shared list beside a private one": case(
+        "self.rows[name], self.own = Tags(ALL), Tags([])\nself.own.add(name)\nreturn len(self.own.tags)",
+        TAGGED.format("tags", "") + "ALL = []",
+    ),
     "a table of classes": floors(
         "self.rows[name].take()", "self.rows[name] = KINDS[name]()", "pass", ROOF + "KINDS = {'f': Floor, 'r': Roof}"
     ),

@@ -19,10 +19,8 @@ def construct(frame: Frame, kind: type, call: Arguments) -> Value:
     """Return a new instance of one of the user's classes, after running its constructor or filling its fields."""
     if any(base.__name__ == "BaseSettings" for base in kind.__mro__):
         return _settings(frame, kind)
-    instance = Value(frame.run.items, kind, fields={})
+    instance = Value(frame.run.items, kind, fields={}, built=(kind,))
     assert instance.fields is not None
-    if frame.run.contents:
-        frame.run.contents.classes[kind] = None
     if initializer := callee_of(frame.run.project, member_of(kind, "__init__")[1]):
         frame.call(bind(Value(callees=(initializer,)), instance), call, is_repeated=True)
         return instance

@@ -39,6 +39,7 @@ _T = TypeVar("_T")
 _BUILT_IN_METHODS = {
     name for kind in (OrderedDict, deque, list, set, str, bytes, datetime, Decimal) for name in dir(kind)
 }
+_MOVED = "<moved>"
 _MAX_ROUNDS = 5
 _MAX_DEPTH = 6
 _MAX_OBJECTS = 2000
@@ -49,7 +50,7 @@ class Contents:
     """
     What has been stored in each place of the state, merged into one value without labels or fields.
 
-    :ivar classes: the classes of the initial values, and those that the user's code instantiates.
+    :ivar classes: the classes of the initial values, and of the objects that commands store.
     :ivar places: the place of each object in the initial values, by its `id`.
     """
 
@@ -78,20 +79,27 @@ class Contents:
         self._answers.setdefault(key, found)
         return Value() if found.kind is object else found
 
-    def definitions(self, kind: type | None, name: str) -> dict[Any, type]:
+    def of_object(self, place: State, name: str) -> Value:
+        """Like `at`, for an attribute of only the objects in `place`. `NOTHING` if some came from another place."""
+        return self.at(_below(place, name)) if self.at(_below(place, _MOVED)) is NOTHING else NOTHING
+
+    def definitions(self, kind: type | None, name: str, built: Collection[type]) -> dict[Any, type]:
         """
-        Return each definition of a method among `classes` that an object may have, with a class that has it.
+        Return each definition of a method that an object may have, with a class that has it.
 
         :param kind: a base of the object's class. If it is None, the method's name must identify the classes.
+        :param built: the classes that the object may have. If it is empty, all of `classes` count.
         """
+        if built:
+            return self._find(kind, name, built)
         if (kind, name) not in self._definitions:
             self._definitions[kind, name] = self._find(kind, name)
         return self._definitions[kind, name]
 
-    def _find(self, kind: type | None, name: str) -> dict[Any, type]:
+    def _find(self, kind: type | None, name: str, built: Collection[type] = ()) -> dict[Any, type]:
         if kind is None and (name in _BUILT_IN_METHODS or name.startswith("__")):
             return {}
-        members = ((member_of(it, name)[1], it) for it in self.classes if kind is None or kind in it.__mro__)
+        members = ((member_of(it, name)[1], it) for it in built or self.classes if kind in (None, *it.__mro__))
         found = [(member, it) for member, it in members if is_wrapper(member) and (kind or callable(member))]
         # An inherited method may call overrides, so it gets the base class.
         return {member: kind if kind and member is member_of(kind, name)[1] else it for member, it in found}
@@ -123,6 +131,12 @@ class Contents:
             found = merge([new, old] if old.kind is old.type else [old, new])
             self._values[key] = Value(kind=object) if old.type and new.type and not found.type else found
 
+    def add_classes(self, value: Value, depth: int = _MAX_DEPTH) -> None:
+        """Note the classes of the new objects in a value that enters the state."""
+        self.classes |= dict.fromkeys(value.built)
+        for each in value.fields.values() if value.fields and depth and not value.place else ():
+            self.add_classes(each, depth - 1)
+
     def add(self, place: State, value: Value, is_named: bool = False, depth: int = _MAX_DEPTH) -> None:
         """
         Note that a command stores a value in a place.
@@ -136,8 +150,12 @@ class Contents:
         if value.kind is tuple and fields and ITEM not in fields:
             value = Value(kind=types.GenericAlias(tuple, (*(each.kind or Any for each in fields.values()),)))
         self._add(place, Value(kind=object) if is_named and value.type is None else value)
+        is_object = self.is_plain(value.type) or is_record(value.type)
+        if is_object and (value.place or not fields or not value.built):
+            self._add(_below(place, _MOVED), NONE)
         for key, each in fields.items():
-            if self.is_plain(value.type) or is_record(value.type):
+            if is_object:
+                self._add(_below(place, key), each)
                 self.add(State(value.type, key), each, depth=depth - 1)
             elif value.is_a(*MUTABLE):
                 self.add(place.inner, each, key is not ITEM, depth - 1)
@@ -147,17 +165,28 @@ class Contents:
         waiting: list[tuple[State, Any]] = [(attribute, initial)]
         seen: set[int] = set()
         for place, live in waiting:
-            self._add(place, NONE if live is None else value_of(self._project, live)._replace(truth=True))
+            self._add(place, self._initial(live))
             if id(live) in seen or len(seen) >= _MAX_OBJECTS:
                 continue
             seen.add(id(live))
             if self.is_plain(kind := type(live)) or is_record(kind):
                 self.places[id(live)], self.classes[kind] = place, None
-                waiting += ((State(kind, name), each) for name, each in (attributes_of(live) | _slots_in(live)).items())
+                for name, each in (attributes_of(live) | _slots_in(live)).items():
+                    self._add(_below(place, name), self._initial(each))
+                    waiting.append((State(kind, name), each))
             elif issubclass(kind, abc.Collection) and kind is not tuple:
                 waiting += ((place.inner, each) for each in items_in(live))
             if kind is defaultdict and isinstance(live.default_factory, type):
                 self._add(place.inner, Value(kind=live.default_factory))
+                self.classes[live.default_factory] = None
+
+    def _initial(self, live: object) -> Value:
+        return NONE if live is None else value_of(self._project, live)._replace(truth=True)
+
+
+def _below(place: State, name: str) -> State:
+    """Return the place that stands for an attribute of the objects in `place`."""
+    return State(place.owner, f"{place.name}[{place.depth}].{name}")
 
 
 def _slots_in(live: object) -> dict[str, Any]:

@@ -246,6 +246,8 @@ class Frame(abstract.ABC):
         place, project = target.place, self.run.project
         if store.how in (*REMOVING, "=", "replace"):
             self.effects.unstorable[place] = None
+        if self.run.contents and store.value:
+            self.run.contents.add_classes(store.value)
         is_item = target.is_a(*MUTABLE) and not self.is_plain(target)
         if store.value is None or place.owner is None or not (is_item or store.how == "replace"):
             return

@@ -341,7 +341,8 @@ def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> V
             return container(abc.Iterator, frame.pick(first, source), call.labels - first.all_labels())
         case "copy.deepcopy" | "copy.copy" | "dataclasses.replace" | "attrs.evolve":
             labels = without(first.all_labels(), Cause.ORDER)
-            return Value(labels, first.kind, fields={key: storing.converted(it) for key, it in call.keywords.items()})
+            fields = {key: storing.converted(it) for key, it in call.keywords.items()}
+            return Value(labels, first.kind, fields=fields, built=first.built)
     return None
 
 

@@ -98,7 +98,7 @@ class Variable:
 
     @property
     def whole(self) -> Variable:
-        return attrs.evolve(self, key=None)
+        return self if self.key is None else attrs.evolve(self, key=None)
 
     def overlaps(self, other: Variable) -> bool:
         return self.site == other.site and (self.key is None or other.key is None or self.key == other.key)
@@ -144,6 +144,7 @@ class Value(msgspec.Struct, frozen=True):
     :ivar name: the full name of a library's module, class or function, such as `time.time`.
     :ivar truth: its truth value, if that is certain.
     :ivar key_order: for a dict, the label of the set in whose order it got its keys. Only iteration depends on that.
+    :ivar built: for an object that the user's code has just built, the classes that it may have.
     """
 
     labels: Labels = NO_LABELS
@@ -156,6 +157,7 @@ class Value(msgspec.Struct, frozen=True):
     truth: bool | None = None
     flaw: Flaw | None = None
     key_order: Labels = NO_LABELS
+    built: tuple[type, ...] = ()
 
     _replace: ClassVar[Callable[..., Value]] = msgspec.Struct.__replace__
 
@@ -207,7 +209,7 @@ class Value(msgspec.Struct, frozen=True):
             fields = None
         live = self.live if type(self.live) in SCALARS else id(self.live)
         callees = (*(each.function.node for each in self.callees),)
-        labels = self.labels, self.key_order
+        labels = self.labels, self.key_order, self.built
         return labels, repr(self.kind), live, self.place, fields, callees, self.name, self.truth, self.flaw
 
 
@@ -354,6 +356,7 @@ def _merge(one: Value, other: Value, depth: int) -> Value:
         one.name if one.name == other.name or other.kind is types.NoneType else "",
         one.truth if one.truth == other.truth else None,
         one.flaw if other.flaw or other.kind is types.NoneType else None,
+        built=(*dict.fromkeys(one.built + other.built),) if other.built else one.built,
     )
 
 
