@@ -192,7 +192,15 @@ ACCEPTED = [
     "for a, b in itertools.permutations(self.tags, 2):\n    self.cents[a + b] = 1",
     "self.out = sorted(itertools.chain.from_iterable([self.tags])), list(itertools.repeat(self.tags, 2))",
     "self.out = math.prod(len(each) for each in self.tags), len(list(itertools.product(self.tags, repeat=2)))",
+    "best, n = Counter(each[0] for each in self.tags).most_common(1)[0]\nself.out = best if n * 2 > amount else None",
+    "for each, n in Counter(each[0] for each in self.tags).items():\n    if n > amount // 2:\n        return each",
+    "top = Counter(each[0] for each in self.tags).most_common(2)\nreturn top[0][0] if top[0][1] > top[1][1] else None",
+    "top = [each for each, n in Counter(self.tags).items() if n == amount]\nreturn top[0] if len(top) == 1 else None",
+    "counts = Counter(each[0] for each in self.tags)\nself.out = [n for _, n in counts.most_common()]",
+    "self.cents = dict.fromkeys(self.tags, 0)\nself.cents = dict(sorted(self.cents.items()))\n"
+    "self.names = list(self.cents)",
     # -- sums
+    "return f'{sum(self.prices[each] for each in self.tags):.2f}'",
     "self.out = sum(self.cents[each] for each in self.tags) / 3, sum(Fraction(len(each), 3) for each in self.tags)",
     "self.out = sum(json.loads(each) for each in self.tags), sum(0.5 for each in self.tags)",
     "self.out = sum(amount * Decimal(each) / 3 for each in self.tags)",

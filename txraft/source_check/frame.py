@@ -54,6 +54,11 @@ UNKEPT = "<unkept>"
 """Like `CHANGES`, but since the last `keep_changes()`, and including housekeeping and called functions' changes."""
 _HAS_ONE = re.compile(r"[=!]= 1\b|(> 1|>= 2):\s+(raise|return)").search
 """Finds a test that a length is 1."""
+_IGNORES_TIES = re.compile(
+    r"\* 2 [<>]|\b2 \* \w+ [<>]|[<>]=? \S+ //? 2\b|len\(\w+\) ([=!]=|>) 1\b|\[1\] ([=!]=|>) \S+\[1\]"
+    r"|most_common\(\)\[0\]\[1\]|for _, \w+ in \S+most_common"
+).search
+"""Finds code for which the order of a tally's keys is irrelevant: it requires one winner, or only reads the counts."""
 _IS_EMPTY = re.compile(r"(.*, )?(0|False|\[\]|\{\}|(set|list|dict|[\w.]*deque)\(\))\)?").fullmatch
 _CACHE = ". If that is only a cache, leave it out in __getstate__, and reset it in __setstate__"
 
@@ -227,6 +232,7 @@ class Frame(abstract.ABC):
             self.effects.unsorted |= {(target.place, each) for each in order}
         elif store.how == "sort" or (store.node and target.place in stored and self.has_text("sorted(")):
             self.effects.sorted |= target.labels | {target.place}
+            self.run.ledger.key_orders.pop(target.place, None)
         if store.how == "replace" and store.value and store.value.key_order:
             self.run.ledger.key_orders[target.place] = store.value.key_order
         if self.run.mode in (Mode.QUERY, Mode.LEADER) and not self.is_accepted:
@@ -411,7 +417,9 @@ class Frame(abstract.ABC):
         if not values.is_a(set, frozenset) and values.type not in (abc.Set, abc.MutableSet):
             is_attribute = self.run.ledger.key_orders and type(values.place) is State and not values.place.depth
             stored = self.run.ledger.key_orders.get(values.place) if is_attribute else None
-            return origins(values.own_labels, Cause.ORDER) | (stored or values.key_order)
+            keys = stored or values.key_order
+            keys = NO_LABELS if keys and self.function and _IGNORES_TIES(self.function.text) else keys
+            return origins(values.own_labels, Cause.ORDER) | keys
         # The order of numbers only depends on the set's history, which a snapshot doesn't save.
         if node is None or (self.item(values).is_a(int, float) and type(values.place) is not State):
             return NO_LABELS
