@@ -321,7 +321,7 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
             return ""
         return (
             f"its certificate belongs to the server {self.server_ids[0]!r}, which isn't a member as far as this server "
-            "knows. Unless that server is joining, use a certificate from `raftctl certs --client NAME`"
+            "knows. Unless either server is joining, use a certificate from `raftctl certs --client NAME`"
         )
 
     def makeConnection(self, transport: Any) -> None:
