@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from txraft.source_check import models
 from txraft.source_check.lookups import as_passed
-from txraft.source_check.names import bind, callee_of, is_empty, member_of, parameters_of
+from txraft.source_check.names import bind, is_empty, method_of, parameters_of
 from txraft.source_check.storing import converted
 from txraft.source_check.values import Arguments, Cause, Value, labels_of, without
 from txraft.util.fields import fields_of, is_record, is_validated, post_init_name
@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 def construct(frame: Frame, kind: type, call: Arguments) -> Value:
     """Return a new instance of one of the user's classes, after running its constructor or filling its fields."""
     if any(base.__name__ == "BaseSettings" for base in kind.__mro__):
-        return _settings(frame, kind)
+        # This class of pydantic reads each field from the environment.
+        return Value(frame.origin(Cause.ENVIRONMENT, "the environment"), kind)
     instance = Value(frame.run.items, kind, fields={}, built=(kind,))
     assert instance.fields is not None
-    if initializer := callee_of(frame.run.project, member_of(kind, "__init__")[1]):
+    if initializer := method_of(frame.run.project, kind, "__init__"):
         frame.call(bind(Value(callees=(initializer,)), instance), call, is_repeated=True)
         return instance
     if is_validated(kind):
@@ -42,11 +43,6 @@ def construct(frame: Frame, kind: type, call: Arguments) -> Value:
             # A converter such as `sorted` may remove the order.
             value = converted(value).mapped(lambda labels: without(labels, Cause.ORDER)) if field.converter else value
             instance.fields[field.name] = as_passed(value) if is_empty(field.default) else value
-    if finisher := callee_of(frame.run.project, member_of(kind, post_init_name(kind))[1]):
-        frame.call(bind(Value(callees=(finisher,)), instance), Arguments(None, [], {}, True), is_repeated=True)
+    if finisher := method_of(frame.run.project, kind, post_init_name(kind)):
+        frame.call(bind(Value(callees=(finisher,)), instance), Arguments.of(is_partial=True), is_repeated=True)
     return instance
-
-
-def _settings(frame: Frame, kind: type) -> Value:
-    """Return an instance of pydantic's `BaseSettings`, which reads each field from the environment."""
-    return Value(frame.origin(Cause.ENVIRONMENT, "the environment"), kind)

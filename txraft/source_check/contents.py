@@ -20,11 +20,9 @@ from txraft.source_check.names import attributes_of, is_wrapper, member_of, valu
 from txraft.source_check.source import Project
 from txraft.source_check.values import (
     ITEM,
-    KEY,
     MUTABLE,
     NONE,
     NOTHING,
-    SHAPE,
     State,
     Value,
     Variable,
@@ -143,7 +141,7 @@ class Contents:
 
         :param is_named: whether the value is a dict's entry for a constant key, which says nothing about other entries.
         """
-        fields = {key: each for key, each in (value.fields or {}).items() if key not in (SHAPE, KEY) and depth}
+        fields = value.entries if depth else {}
         if is_record(value.type) and value.place is None and depth:
             # A record may be an argument, whose fields have any value.
             fields = dict.fromkeys(hints_of(value.type), NOTHING) | fields

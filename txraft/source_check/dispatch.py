@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from txraft.source_check.names import attributes_of
-from txraft.source_check.source import Module, statements_in
-from txraft.source_check.values import Arguments, Callee, Value, items_in, merge
+from txraft.source_check.source import Module, first_line, statements_in
+from txraft.source_check.values import Arguments, Callee, Value, is_class, items_in, merge
 
 if TYPE_CHECKING:
     from txraft.source_check.interpreter import Interpreter
@@ -39,9 +39,8 @@ def result_of(frame: Interpreter, receiver: Value, function: str, call: Argument
     match call.node:
         case ast.Call(ast.Call(ast.Name(maker) | ast.Attribute(_, maker), [name, *_])) if maker in _OF_OPERATOR:
             found = member(frame, call.first, frame.evaluate(name), name)
-            return (
-                found if maker == "attrgetter" else frame.call(found, Arguments(ast.Call(name, [], []), [], {}, True))
-            )
+            unknown = Arguments(ast.Call(name, [], []), [], {}, is_partial=True)
+            return found if maker == "attrgetter" else frame.call(found, unknown)
     return None
 
 
@@ -77,7 +76,7 @@ def _functions_of(owner: Value) -> dict[str, Any]:
     if type(owner.live) is Module:
         found = {name: it for name, it in owner.live.space.items() if type(it) is types.FunctionType}
         return {name: each for name, each in found.items() if each.__globals__ is owner.live.space}
-    bases = getattr(owner.live if issubclass(type(owner.live), type) else owner.type, "__mro__", ())
+    bases = getattr(owner.live if is_class(owner.live) else owner.type, "__mro__", ())
     found = {name: it for base in reversed(bases) for name, it in vars(base).items()}
     found = {name: it for name, it in found.items() if callable(it) or type(it) is classmethod}
     return {name: it for name, it in found.items() if attributes_of(it).get("txraft_kind") != "query"}
@@ -148,6 +147,6 @@ def _used_by_services(frame: Interpreter, owner: Value) -> set[str]:
         for top in module.tree.body:
             if isinstance(top, ast.ClassDef) and top.name in own:
                 nodes += (it for it in statements_in(top.body) if getattr(it, "name", "") in _OF_SNAPSHOTS)
-            elif _IS_SERVICE(ast.unparse(top)):
+            elif any(_IS_SERVICE(it.partition("#")[0]) for it in module.lines[first_line(top) - 1 : top.end_lineno]):
                 nodes.append(top)
     return {each.attr for node in nodes for each in ast.walk(node) if isinstance(each, ast.Attribute)}

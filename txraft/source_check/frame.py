@@ -16,7 +16,7 @@ from txraft.source_check import lookups, memos, models, storing
 from txraft.source_check.ledger import Finding, Write
 from txraft.source_check.names import bind, callee_of, member_of, value_of
 from txraft.source_check.raises import Change, is_housekeeping
-from txraft.source_check.source import LOGS, Function, Module, Site
+from txraft.source_check.source import Function, Module, Site, only_logs
 from txraft.source_check.values import (
     APPENDING,
     ITEM,
@@ -34,6 +34,7 @@ from txraft.source_check.values import (
     Store,
     Value,
     Variable,
+    is_class,
     item_kind,
     items_in,
     key_of,
@@ -106,6 +107,17 @@ class Effects:
     sorted: Labels = NO_LABELS
     always_raises: bool = False
     unstorable: dict[State, Finding | None] = attrs.Factory(dict)
+
+    def include(self, called: Effects) -> None:
+        """Add those effects of a called function that hold for its caller, too."""
+        self.matters |= called.matters
+        self.changes_variable |= called.changes_variable
+        self.change_count += called.change_count
+        self.accidents += called.accidents
+        self.losses += called.losses
+        self.unstorable |= called.unstorable
+        self.unsorted |= called.unsorted
+        self.sorted |= called.sorted
 
 
 @attrs.define
@@ -307,13 +319,13 @@ class Frame(abstract.ABC):
         name = self._mangled(name)
         member = member_of(owner.type, name)[1] if owner.type else None
         if type(member) is property and (setter := callee_of(self.run.project, member.fset)):
-            self.call(bind(Value(callees=(setter,)), owner), Arguments(None, [value], {}), is_repeated=True)
+            self.call(bind(Value(callees=(setter,)), owner), Arguments.of(value), is_repeated=True)
             return
         if storing.intercepts(owner.type, member):
             value = storing.converted(value)
         value = models.assigned(self, owner, name, value)
         target = lookups.attribute(self, owner, name, is_read=False)
-        is_shared = owner.place is not None or type(owner.live) is Module or issubclass(type(owner.live), type)
+        is_shared = owner.place is not None or type(owner.live) is Module or is_class(owner.live)
         if (is_shared and target.place is not None) or getattr(target.place, "is_attribute", False):
             self._replace(target._replace(labels=owner.labels), node, value, value_node)
         if owner.fields is not None and type(target.place) is not State:
@@ -342,10 +354,9 @@ class Frame(abstract.ABC):
         return value.mapped(lambda labels: map(self._as_constant, labels)) if self.is_declaration else value
 
     def _as_constant(self, label: Any) -> Any:
-        is_new = (
-            type(label) is Origin and not label.is_constant and label.cause not in (Cause.ORDER, Cause.PICK, Cause.EACH)
-        )
-        return Origin(label.cause, label.name, self.site, is_constant=True) if is_new else label
+        if type(label) is not Origin or label.is_constant or label.cause in (Cause.ORDER, Cause.PICK, Cause.EACH):
+            return label
+        return Origin(label.cause, label.name, self.site, is_constant=True)
 
     def has_text(self, *texts: str) -> bool:
         """Return whether the current function's source contains one of these texts."""
@@ -366,7 +377,7 @@ class Frame(abstract.ABC):
         is_python = type(getattr(owner.type, name, None)) is types.FunctionType
         if not (is_python and (method := self.attribute(owner, name)).callees):
             return None
-        return self.call(method, Arguments(None, [*arguments], {}), is_repeated=type(owner.place) is not State)
+        return self.call(method, Arguments.of(*arguments), is_repeated=type(owner.place) is not State)
 
     def text_of(self, value: Value, node: Any, *methods: str) -> Labels:
         """Return the labels that the text of a set or a plain object adds. The object's first of `methods` is used."""
@@ -384,7 +395,7 @@ class Frame(abstract.ABC):
     def _checked(self, value: Value) -> Value:
         if value.name in ("os.environ", "os.environb", "sys.argv"):
             return Value(self.origin(Cause.ENVIRONMENT, value.name))
-        if self.run.reads is not None and value.place and not LOGS(ast.unparse(self.statement)):
+        if self.run.reads is not None and value.place and not only_logs(self.statement):
             self.run.reads.update(each for each in value.labels if type(each) in (State, Variable))
         is_overwritten = type(value.place) is Variable and value.place in self.run.overwritten
         return value._replace(labels=value.labels - {value.place}) if is_overwritten else value
@@ -392,10 +403,8 @@ class Frame(abstract.ABC):
     def item(self, owner: Value, key: object = None) -> Value:
         """Return the item of a container for a constant key, or any of its items."""
         fields = owner.fields or {}
-        known = [fields[key]] if key in fields else [it for at, it in fields.items() if at not in (SHAPE, KEY)]
-        if key is not None and key not in fields:
-            known = [fields[ITEM]] if ITEM in fields else []
-        found, kind = mix(known), item_kind(owner, key)
+        found = mix(owner.entries.values()) if key is None else fields.get(key) or fields.get(ITEM, NOTHING)
+        kind = item_kind(owner, key)
         if real := [value_of(self.run.project, each) for each in items_in(owner.live, key)]:
             sample = merge(real)
             found = found._replace(kind=found.kind or sample.kind, live=sample.live, callees=sample.callees)

@@ -172,7 +172,7 @@ def _differences(frame: Frame, name: str, call: Arguments) -> Labels:
 def _is_omitted(call: Arguments, position: int, keyword: str) -> bool:
     """Return whether an argument is certainly missing or None."""
     given = call.keywords.get(keyword) or [*call.arguments[position:], NONE][0]
-    return not call.is_partial and given.kind is NONE.kind and given.truth is False
+    return not call.is_partial and given.is_none
 
 
 def _has_stable_hash(frame: Frame, value: Value, depth: int = 4) -> bool:
@@ -180,7 +180,7 @@ def _has_stable_hash(frame: Frame, value: Value, depth: int = 4) -> bool:
     if is_dataclass(value.type) or is_model(value.type) or hasattr(value.type, "_fields"):
         parts = [frame.attribute(value, each.name) for each in fields_of(value.type)]
     elif value.is_a(tuple, frozenset):
-        parts = [each for key, each in (value.fields or {}).items() if key not in (SHAPE, KEY)]
+        parts = [*value.entries.values()]
         parts = parts or [Value(kind=each) for each in get_args(value.kind) if each is not ...] or [frame.item(value)]
     else:
         return value.is_a(numbers.Number, UUID, timedelta, datetime) and not _is_naive(value)
@@ -229,9 +229,9 @@ def _callbacks(frame: Frame, call: Arguments) -> list[Value]:
     """Call the functions among the arguments, such as a `key`, with the items of the other arguments."""
     values = [*call.arguments, *call.keywords.values()]
     items = [frame.element(each) for each in call.arguments if not (each.callees or each.name)]
-    results = [frame.call(each, Arguments(None, items, {}, is_partial=True)) for each in values if each.callees]
+    results = [frame.call(each, Arguments.of(*items, is_partial=True)) for each in values if each.callees]
     if (key := call.keywords.get("key", NOTHING)).name and items and (frame.is_plain(items[0]) or cause_of(key.name)):
-        results.append(frame.call(key, Arguments(None, items[:1], {})))
+        results.append(frame.call(key, Arguments.of(items[0])))
     return results
 
 
@@ -251,7 +251,7 @@ def _reflect(frame: Frame, name: str, call: Arguments) -> Value | None:
             return Value(truth=True)
         case "isinstance" | "callable" | "hasattr", _:
             return NOTHING
-        case "typing.cast" | "builtins.mappingproxy" | "mappingproxy" | "types.MappingProxyType", _:
+        case "typing.cast" | "mappingproxy" | "types.MappingProxyType", _:
             return merge(call.arguments[-1:])
     return None
 
@@ -271,7 +271,7 @@ def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> 
         entries = {ITEM: NOTHING} if call.arguments or call.is_partial else {}
         return Value(kind=kind, fields={SHAPE: Value(shape), **entries, **call.keywords}, key_order=order)
     if short == "collections.defaultdict":
-        return container(defaultdict, frame.call(call.first, Arguments(None, [], {})), frame.run.items)
+        return container(defaultdict, frame.call(call.first, Arguments.of()), frame.run.items)
     is_builtin = short in ("set", "frozenset", "sorted", "filter", "map", "zip", "enumerate")
     if not (is_builtin or name in _SEQUENCES or _REGROUPS(name)):
         return None
@@ -358,7 +358,7 @@ def _is_count(key: ast.expr, results: list[Value]) -> bool:
 
 def _copy(frame: Frame, value: Value) -> Value:
     """Return a shallow copy of a container."""
-    known = {key: frame.item(value, key) for key in (*(value.fields or ()), ITEM) if key not in (SHAPE, KEY)}
+    known = {key: frame.item(value, key) for key in (*value.entries, ITEM)}
     shape = origins(value.own_labels, Cause.ORDER) | frame.run.items
     # The entries of a dict are independent, so one that comes from the environment doesn't affect the others.
     shape |= value.own_labels if len(known) == 1 else NO_LABELS

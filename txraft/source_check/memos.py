@@ -6,7 +6,7 @@ import ast
 import re
 from typing import TYPE_CHECKING, Any
 
-from txraft.source_check.source import Definition, names_bound_by, names_in, statements_in
+from txraft.source_check.source import Definition, names_bound_by, names_in, parameters_in, statements_in
 from txraft.source_check.values import NOTHING, TIME, State, Store, Variable
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
         return True
     # A constant such as `True` or `[]` marks a fact, unless a function without inputs is filling a table on first use.
     if not names_in(store.node):
-        has_inputs = any(isinstance(each, ast.arg) and each.arg != "cls" for each in ast.walk(frame.function.node.args))
+        has_inputs = any(each != "cls" for each in parameters_in(frame.function.node))
         return not has_inputs and any(type(each) is Variable for each in frame.conditions)
     labels, function = (store.value or NOTHING).all_labels() - frame.conditions, frame.function.node
     is_tested = any(type(each) is Variable and each.overlaps(variable) for each in frame.conditions)
@@ -74,7 +74,7 @@ def _inputs_of(function: Definition, value: ast.AST, key: ast.AST | None) -> set
         # The memo itself, as in `MEMO.get(key)`, is no source of its other entries.
         if name != "self" and not _is_subscripted(function, name):
             found += sources.get(name, set()) - known - aliases - {*found}
-    return {each.arg for each in ast.walk(function.args) if isinstance(each, ast.arg)} & {*found} - {"self", "cls"}
+    return {*parameters_in(function)} & {*found} - {"self", "cls"}
 
 
 def _is_subscripted(function: Definition, name: str) -> bool:

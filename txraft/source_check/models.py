@@ -13,18 +13,7 @@ from typing import TYPE_CHECKING, Any
 from txraft.source_check.lookups import as_passed
 from txraft.source_check.names import is_empty, value_of
 from txraft.source_check.storing import converted
-from txraft.source_check.values import (
-    ITEM,
-    KEY,
-    NOTHING,
-    SHAPE,
-    Arguments,
-    Cause,
-    Value,
-    container,
-    item_kind,
-    without,
-)
+from txraft.source_check.values import ITEM, NOTHING, SHAPE, Arguments, Cause, Value, container, item_kind, without
 from txraft.util.fields import Field, is_model, is_record, is_validated, post_init_name
 
 if TYPE_CHECKING:
@@ -65,7 +54,7 @@ def finish(frame: Frame, instance: Value) -> None:
     for name, info in getattr(kind, "__private_attributes__", {}).items():
         instance.fields[name] = _default(frame, instance, name, info)
     if (method := frame.attribute(instance, "model_post_init" if is_model(kind) else post_init_name(kind))).callees:
-        frame.call(method, Arguments(None, [], {}, is_partial=True), is_repeated=True)
+        frame.call(method, Arguments.of(is_partial=True), is_repeated=True)
 
 
 def received(frame: Frame, annotation: Any, outer: tuple[type, ...] = ()) -> Value:
@@ -87,9 +76,7 @@ def received(frame: Frame, annotation: Any, outer: tuple[type, ...] = ()) -> Val
 
 def assigned(frame: Frame, owner: Value, name: str, value: Value) -> Value:
     """Return the value that an assignment gives to a field, after the validators that `validate_assignment` runs."""
-    if not _validates_assignment(owner, name):
-        return value
-    return _field(frame, owner.type, name, value)
+    return _field(frame, owner.type, name, value) if _validates_assignment(owner, name) else value
 
 
 def check_assigned(frame: Frame, owner: Value, name: str) -> None:
@@ -161,7 +148,7 @@ def _entries_of(data: Value) -> dict[Any, Value]:
         return dict.fromkeys([*data.type.__pydantic_fields__, *dir(data.type)], Value(labels))
     if data.kind is not dict or data.fields is None or data.place is not None:
         return {ITEM: Value(labels)}
-    return {key: each for key, each in data.fields.items() if key not in (SHAPE, KEY)}
+    return data.entries
 
 
 def _from_data(frame: Frame, kind: type, data: Value) -> Value:
@@ -192,7 +179,7 @@ def _default(frame: Frame, instance: Value, name: str, info: Any) -> Value:
 
 def _run(frame: Frame, function: Any, value: Value) -> Value:
     """Return the result of a validator. Its further parameters, such as `info`, are unknown."""
-    return frame.call(value_of(frame.run.project, function), Arguments(None, [value], {}, True), is_repeated=True)
+    return frame.call(value_of(frame.run.project, function), Arguments.of(value, is_partial=True), is_repeated=True)
 
 
 def _model_validators(kind: Any, *modes: str) -> list[Any]:

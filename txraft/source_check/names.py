@@ -19,7 +19,7 @@ import attrs
 from txraft.source_check.library import cause_of
 from txraft.source_check.source import Project
 from txraft.source_check.storing import FUNCTION, METHOD
-from txraft.source_check.values import UNKNOWN, Callee, Flaw, Value, hints_of
+from txraft.source_check.values import NOTHING, UNKNOWN, Callee, Flaw, Value, hints_of, is_class
 from txraft.util.decorators import layers_of
 from txraft.util.fields import is_record
 from txraft.util.written import written_code
@@ -32,11 +32,12 @@ _CLIENT_SIDE = "txraft_helper", "txraft_proposes"
 
 
 def value_of(project: Project, live: Any) -> Value:
-    """Return the abstract value of a real object."""
+    """Return the abstract value of a real object, or `NOTHING` for `UNKNOWN`."""
+    if live is UNKNOWN:
+        return NOTHING
     kind = type(live)
     if issubclass(kind, types.ModuleType):
-        name = attributes_of(live).get("__name__", "")
-        return module_value(project, name)
+        return module_value(project, attributes_of(live).get("__name__", ""))
     if issubclass(kind, type):
         return Value(live=live, name="" if project.module(live.__module__) else _name_of(live))
     if kind is types.MethodType and (inner := value_of(project, live.__func__)).callees:
@@ -58,8 +59,7 @@ def module_value(project: Project, name: str) -> Value:
 
 def is_wrapper(live: Any) -> bool:
     """Return whether an object is a Python function, or what a decorator has made of one."""
-    kind = type(live)
-    return hasattr(kind, "__get__") or "__wrapped__" in attributes_of(live)
+    return hasattr(type(live), "__get__") or "__wrapped__" in attributes_of(live)
 
 
 def callee_of(project: Project, member: Any, is_entry: bool = False) -> Callee | None:
@@ -75,14 +75,16 @@ def callee_of(project: Project, member: Any, is_entry: bool = False) -> Callee |
         if kind is types.FunctionType and (function := project.function(layer)):
             return Callee(function, (), is_cached)
         # The closure of a dataclass's generated `__init__` holds the default factories, which it doesn't wrap.
-        if (
-            kind is types.FunctionType
-            and layer.__code__.co_filename.startswith("<")
-            and "__wrapped__" not in attributes
-        ):
+        is_generated = kind is types.FunctionType and layer.__code__.co_filename.startswith("<")
+        if is_generated and "__wrapped__" not in attributes:
             return None
         is_cached |= bool(_CACHES.search(f"{kind.__module__}.{kind.__name__}")) or "cache_clear" in attributes
     return None
+
+
+def method_of(project: Project, kind: Any, name: str) -> Callee | None:
+    """Return a class's method, which may be inherited. None if the user hasn't written it."""
+    return callee_of(project, member_of(kind, name)[1])
 
 
 def bind(function: Value, receiver: Value) -> Value:
@@ -101,7 +103,7 @@ def _name_of(live: Any) -> str:
         return f"secrets.{live.__name__}"
     if owner is os.environ:
         return "os.getenv"
-    if issubclass(type(owner), type):
+    if is_class(owner):
         return f"{_name_of(owner)}.{live.__name__}"
     module = "attrs" if live is attrs.evolve else str(getattr(live, "__module__", ""))
     return f"{'os' if module in ('posix', 'nt') else module.removeprefix('_')}.{getattr(live, '__qualname__', '')}"

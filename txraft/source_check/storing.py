@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from txraft.source_check.source import Function, Project
-from txraft.source_check.values import ITEM, KEY, MUTABLE, SHAPE, Arguments, Flaw, Value
+from txraft.source_check.values import ITEM, MUTABLE, Arguments, Flaw, Value
 from txraft.util.decorators import static_attribute
 from txraft.util.fields import fields_of, is_record, post_init_of
 
@@ -103,8 +103,8 @@ def flaws_in(project: Project, value: Value, depth: int = _MAX_DEPTH) -> Iterato
     if not (value.fields and depth and value.type) or value.is_a(abc.Iterator):
         return
     # An assignment with an unknown key may have replaced any entry.
-    for key in [ITEM] if ITEM in value.fields else value.fields:
-        if key not in (SHAPE, KEY) and must_be_storable(project, value.type, str(key)):
+    for key in [ITEM] if ITEM in value.fields else value.entries:
+        if must_be_storable(project, value.type, str(key)):
             yield from flaws_in(project, value.fields[key], depth - 1)
 
 

@@ -176,6 +176,11 @@ class Value(msgspec.Struct, frozen=True):
         return self.live if type(self.live) in (str, int) or issubclass(type(self.live), enum.Enum) else None
 
     @property
+    def is_none(self) -> bool:
+        """Whether the value is certainly None."""
+        return self.kind is types.NoneType and self.truth is False
+
+    @property
     def may_be_none(self) -> bool:
         return self.kind is types.NoneType or types.NoneType in typing.get_args(self.kind)
 
@@ -183,6 +188,16 @@ class Value(msgspec.Struct, frozen=True):
     def own_labels(self) -> Labels:
         """The labels of the value itself, without those of its items and attributes."""
         return self.labels | self.fields[SHAPE].labels if self.fields and SHAPE in self.fields else self.labels
+
+    @property
+    def deciding_labels(self) -> Labels:
+        """The labels of a condition or a loop on this value. A set's order affects neither its truth nor its length."""
+        return without(self.own_labels, Cause.ORDER, Cause.EACH)
+
+    @property
+    def entries(self) -> dict[Any, Value]:
+        """The known attributes and items, without `SHAPE` and `KEY`."""
+        return {key: each for key, each in (self.fields or {}).items() if key not in (SHAPE, KEY)}
 
     def all_labels(self, depth: int = _MAX_DEPTH) -> Labels:
         """Return the labels of the value and of everything in it."""
@@ -244,6 +259,11 @@ class Arguments(NamedTuple):
     keywords: dict[str, Value]
     is_partial: bool = False
 
+    @classmethod
+    def of(cls, *arguments: Value, is_partial: bool = False) -> Arguments:
+        """Return the positional arguments of a call that the source doesn't show."""
+        return cls(None, [*arguments], {}, is_partial)
+
     @property
     def first(self) -> Value:
         return self.arguments[0] if self.arguments else NOTHING
@@ -284,7 +304,12 @@ def as_constant(value: Value) -> Value | None:
         return None
     if type(value.live) in SCALARS or value.constant is not None:
         return Value(kind=type(value.live), live=value.live, truth=type(value.live) not in SCALARS or bool(value.live))
-    return NONE if value.kind is types.NoneType and value.truth is False else None
+    return NONE if value.is_none else None
+
+
+def is_class(live: object) -> bool:
+    """Return whether a real object is a class. Unlike `isinstance`, this doesn't evaluate a lazy proxy."""
+    return issubclass(type(live), type)
 
 
 def is_sorted(value: Value) -> bool:
@@ -345,11 +370,7 @@ def _merge(one: Value, other: Value, depth: int) -> Value:
     return Value(
         one.labels | other.labels,
         one.kind if is_alike else _common_base(one.type, other.type),
-        one.live
-        if one.live is other.live or other.kind is types.NoneType
-        else UNKNOWN
-        if one.kind or one.live is UNKNOWN
-        else _either_class(one, other),
+        one.live if one.live is other.live or other.kind is types.NoneType else _either_class(one, other),
         one.place or other.place,
         fields,
         (*{each.function.node: each for each in (*one.callees, *other.callees)}.values(),),
@@ -360,11 +381,12 @@ def _merge(one: Value, other: Value, depth: int) -> Value:
     )
 
 
-def _either_class(*values: Value) -> Any:
+def _either_class(one: Value, other: Value) -> Any:
     """Return the user's classes that these values are, or `UNKNOWN` if one of the values is something else."""
-    found = [it for each in values for it in (each.live if type(each.live) is Classes else [each.live])]
-    is_known = all(issubclass(type(each), type) for each in found) and not any(each.name for each in values)
-    return Classes(dict.fromkeys(found)) if is_known else UNKNOWN
+    if one.kind or one.live is UNKNOWN or one.name or other.name:
+        return UNKNOWN
+    found = [it for each in (one, other) for it in (each.live if type(each.live) is Classes else [each.live])]
+    return Classes(dict.fromkeys(found)) if all(map(is_class, found)) else UNKNOWN
 
 
 def _common_base(one: Any, other: Any) -> Any:
