@@ -125,6 +125,19 @@ def test_a_change_that_the_source_check_misses_is_reported_beside_a_statistic_of
     assert [str(each.message).partition(" has changed")[0] for each in recwarn] == ["helpers.py:1: calls"]
 
 
+COUNTER = "def counter():\n    calls = []\n    return lambda: len(operator.iadd(calls, [1]))\nit, calls = counter(), []"
+BESIDE_A_STATISTIC = {
+    "a key": ("it['calls'] += 1\nself.total = len(operator.iadd(it['ids'], [1]))", "it = {'calls': 0, 'ids': []}"),
+    "a closure's variable of that name": ("calls.append(1)\nself.total = it()", COUNTER),
+}
+
+
+@pytest.mark.parametrize(("body", "top"), BESIDE_A_STATISTIC.values(), ids=BESIDE_A_STATISTIC)
+def test_a_statistic_does_not_hide_a_change_on_which_the_state_depends(load, recwarn, body, top):
+    InMemory(load(bank(body, f"import operator\n{top}"))).connect().add(3)
+    assert [str(each.message).split()[1] for each in recwarn] == ["it"]
+
+
 BOX = "class Box:\n    __slots__ = 'n', '__dict__'\nit = Box()"
 LATE_CHANGES = {
     "number": ("it = 1000", "global it; it += 1"),
