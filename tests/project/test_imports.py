@@ -100,7 +100,7 @@ RULES = {
     "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors features frontend interfaces net.addresses user_code.libraries "
     "util",
-    "config.disk": "config.keys core.machine_id errors storage",
+    "config.disk": "config.data_paths config.keys core.machine_id errors storage",
     "admin": "__version__ config config_values core deploy errors features formats.sentences frontend interfaces "
     "machine_extras monitoring net node reason_codes seams sessions storage util",
     "admin.operations.entries": "core features machine_extras sessions util.masking",
