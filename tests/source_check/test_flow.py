@@ -175,7 +175,38 @@ DISPATCH = {
     "of data": case("self.rows[name] = str(getattr(self, name))", members=STAMP),
 }
 
+
+def deck(run, base=""):
+    methods = (
+        "def __len__(self): return len(self.data)",
+        "def __iter__(self): return iter(self.data)",
+        "def __getitem__(self, at): return self.data[at]",
+        "def __setitem__(self, at, card): self.data[at] = card",
+        "def __delitem__(self, at): del self.data[at]",
+        "def __contains__(self, card): return card in self.data",
+        "def insert(self, at, card): self.data.insert(at, card)",
+        "def add(self, card): self.data.append(card)",
+        "def discard(self, card): self.data.remove(card)",
+    )
+    top = helper("Deck", "(self): self.data, self.name = [1, 2], 'a'", *methods, base=base and f"collections.{base}")
+    return case(f"deck = Deck()\n{run}", top)
+
+
 SPECIAL = {
+    "shuffled": deck("random.shuffle(deck)  # here\nreturn deck[:2]"),
+    "shuffled by a generator": deck("random.Random().shuffle(deck)  # here\nreturn deck.data.pop()"),
+    "shuffled with a seed": deck("random.Random(name).shuffle(deck)\nreturn deck[:2]"),
+    "shuffled, but only counted": deck("random.shuffle(deck)\nreturn deck.name, len(deck)"),
+    "an inherited append": deck("deck.append(time.time())  # here\nreturn name in deck", "abc.MutableSequence"),
+    "an inherited update": deck("deck.update(a=time.time())  # here\nreturn deck['a']", "abc.MutableMapping"),
+    "an inherited union": deck("deck |= {time.time()}  # here\nreturn list(deck)", "abc.MutableSet"),
+    "extended by a set": deck("deck.extend({name, 'b'})  # here\nreturn deck[0]", "abc.MutableSequence"),
+    "extended by a set, and sorted": deck("deck.extend({name, 'b'})\nreturn sorted(deck)[0]", "abc.MutableSequence"),
+    "iter of a list's subclass": deck("deck.append(time.time())  # here\nreturn list(deck)", "UserList"),
+    "len of a list's subclass": case(
+        "times = Times()\ntimes.append(time.time())\nreturn len(times)",
+        "class Times(list):\n    def __len__(self): return super().__len__()",
+    ),
     "setitem": special("setitem", "self.box[name] = 1", f"self.at = {CLOCK}"),
     "delitem": special("delitem", "del self.box[name]", f"self.at = {CLOCK}"),
     "getitem": special("getitem", "return self.box[name]"),

@@ -7,7 +7,7 @@ import ast
 import enum
 import re
 import types
-from collections import OrderedDict, abc
+from collections import OrderedDict, UserDict, UserList, abc, deque
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -53,6 +53,8 @@ CHANGES = "<changes>"
 """A pseudo-variable whose labels are the `Change`s that may have happened on the way to the current statement."""
 UNKEPT = "<unkept>"
 """Like `CHANGES`, but since the last `keep_changes()`, and including housekeeping and called functions' changes."""
+CONTAINERS = dict, list, deque, UserDict, UserList
+"""The bases that store the items of a user's container themselves."""
 _HAS_ONE = re.compile(r"[=!]= 1\b|(> 1|>= 2):\s+(raise|return)").search
 """Finds a test that a length is 1."""
 _IGNORES_TIES = re.compile(
@@ -207,6 +209,12 @@ class Frame(abstract.ABC):
                 self.reset(target)
         if target.fields is not None and store.how != "replace":
             self._remember(target.fields, store, order, is_state=type(target.place) is State)
+        if store.value and target.place is None and store.how not in ("=", "replace") and not target.is_a(*CONTAINERS):
+            # `random.shuffle` and inherited methods such as `update` store through the user's own method.
+            method = "add" if target.is_a(abc.Set) else "insert" if store.how in APPENDING else "__setitem__"
+            items, self.run.items = self.run.items, self.run.items | (each := recast(order, Cause.EACH))
+            self.call_special(target, method, *[store.key] * (method != "add"), store.value.plus(each))
+            self.run.items = items
 
     def _remember(self, fields: dict[Any, Value], store: Store, order: Labels, is_state: bool) -> None:
         """Let later reads of a container see what is stored in it."""
@@ -377,7 +385,9 @@ class Frame(abstract.ABC):
         is_python = type(getattr(owner.type, name, None)) is types.FunctionType
         if not (is_python and (method := self.attribute(owner, name)).callees):
             return None
-        return self.call(method, Arguments.of(*arguments), is_repeated=type(owner.place) is not State)
+        found = self.call(method, Arguments.of(*arguments), is_repeated=type(owner.place) is not State)
+        is_of_base = name == "__iter__" and owner.place is None and owner.is_a(list, deque, UserList)
+        return merge([found, owner]) if is_of_base and "sorted(" not in method.callees[0].function.text else found
 
     def text_of(self, value: Value, node: Any, *methods: str) -> Labels:
         """Return the labels that the text of a set or a plain object adds. The object's first of `methods` is used."""

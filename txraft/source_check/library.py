@@ -405,7 +405,7 @@ def _use_generator(frame: Frame, generator: Value, name: str, call: Arguments, s
         generator.fields[SHAPE] = Value(call.labels)
         frame.reset(generator)
     elif name == "shuffle":
-        frame.change(call.first, call.source(0), Store("reverse", key=Value(generator.own_labels)))
+        frame.change(call.first, call.source(0), Store("reverse", Value(generator.own_labels)))
     return _draw(frame, generator, call, source, NOTHING)
 
 
@@ -477,6 +477,8 @@ def _read(frame: Frame, receiver: Value, name: str, call: Arguments) -> Value:
                 return _pair(frame, receiver).plus(call.labels)
     if name in ("irange", "islice") and is_sorted(receiver):
         return storing.flawed(frame, container(abc.Iterator, frame.element(receiver), call.labels), storing.ITERATOR)
+    if name == "__len__":
+        return Value(opaque(receiver.own_labels), int)
     if name == "copy" and receiver.is_a(*MUTABLE):
         return _copy(frame, receiver)
     if name in _SET_OPERATIONS:
