@@ -55,6 +55,26 @@ class Loader:
     def finish(self):
         self.machine.orders{} = self.data
 """
+DIE = """
+class Die:
+    def __init__(self, seed):
+        self.n = random.Random(seed)
+    def __call__(self):
+        return self.n.randint(1, 6)
+"""
+STOP = """
+@dataclasses.dataclass
+class Stop:
+    price: int
+    def __post_init__(self):
+        self.n = 0
+    def row(self):
+        return dataclasses.astuple(self)
+    def see(self, price):
+        self.n = max(self.n, price)
+        return self.n
+KINDS = {"stop": Stop}
+"""
 RESTORING = "def restoring(self):\n    return Loader(self)"
 TIMER = "def advance(self, index, time_ms, elapsed_ms):\n    self.next_timer_ms = elapsed_ms + 5"
 
@@ -69,7 +89,28 @@ def book(restore, saved="self.book.rows"):
     return shop("return self.book.put(item)", "self.book = Book()", restore, saved, top=BOOK)
 
 
+def as_json(*arguments, **keywords):
+    return {"app.py": shop(*arguments, **keywords)["app.py"].replace("pickle.", "json.").replace(" pickle,", "")}
+
+
+def dice(restore, step="return self.n.random()", saved="self.seed"):
+    return shop(step, "self.seed = 1\nself.n = random.Random(self.seed)", f"self.seed = data\n{restore}", saved)
+
+
+def stops(restore="[Stop(*each) for each in data]", step="return self.orders[0].see(item)", top=STOP, make=as_json):
+    step = f"if verb:\n    self.orders.append(Stop(item))\n{step}"
+    return make(step, "self.orders = []", f"self.orders = {restore}", "[it.row() for it in self.orders]", "1", top=top)
+
+
 OMITTED = {
+    "a generator that restore seeds": dice("self.n.seed(self.seed)"),
+    "a generator that restore builds from its seed": dice("self.n = random.Random(self.seed)"),
+    "a generator in a new helper": shop("return self.die()", "self.die = Die(1)", LOAD + "self.die = Die(1)", top=DIE),
+    "of an object in a list": stops(),
+    "of an object that selects a list": stops(
+        step="out, rest = [], []\n(out if self.orders[0].see(item) else rest).append(1)\nreturn out"
+    ),
+    "of an object from a table of classes": stops("[KINDS[kind](*each) for kind, each in data]"),
     "by both": shop(),
     "by restore": shop(saved=BOTH, restore="self.orders = data[0]"),
     "by snapshot, with a reset": shop(restore=LOAD + "self.n = 0"),
@@ -136,6 +177,31 @@ OMITTED = {
 }
 
 KEPT = {
+    "a generator's state": dice("self.n = random.Random()\nself.n.setstate(data[1])", saved="self.n.getstate()"),
+    "a generator that is wound forward": dice("self.n.seed(1)\nfor _ in range(data):\n    self.n.random()"),
+    "a generator that each command seeds last": dice(
+        "self.n.seed(self.seed)", "self.seed = self.n.random()\nself.n.seed(self.seed)\nreturn self.seed"
+    ),
+    "a generator in a restored helper": shop(
+        "return self.die()", "self.die = Die(1)", "self.die = Die(1)\nself.die.n.setstate(data)", top=DIE
+    ),
+    "an object's restored attribute": stops("[Stop(it[0]) for it in data]\nfor it in self.orders:\n    it.n = data[1]"),
+    "an object's derived attribute": stops("[Stop(it[0]) for it in data]\nfor it in self.orders:\n    it.see(1)"),
+    "an object's __dict__": stops("[Stop(0) for it in data]\nvars(self.orders[0]).update(data[0])"),
+    "an object's statistic": stops(step="logging.info(self.orders[0].see(item))"),
+    "an object's scratch": stops(step="for it in self.orders:\n    it.n = item\nreturn [it.n for it in self.orders]"),
+    "an object's accepted attribute": stops(top=STOP.replace("n = 0", "n = 0  # deterministic")),
+    "an object's alias of a saved variable": stops(
+        "[Stop(0) for it in data]\nG.update(data[0])",
+        "self.orders[0].n[item] = verb\nreturn len(self.orders[0].n)",
+        "G = {}\n" + STOP.replace("n = 0", "n = G").replace("dataclasses.astuple(self)", "G"),
+    ),
+    "pickled objects": stops("data or [Stop(0)]", make=shop),
+    "a field with the name of another class's attribute": stops(
+        "[Stop(*it) for it in data if Other()]",
+        top=STOP.replace("def __post_init__(self):\n        self.n", "n: int")
+        + "class Other:\n    def __init__(self):\n        self.n = 0",
+    ),
     "both": shop(saved=BOTH, restore="self.orders, self.n = data"),
     "derived": shop(restore=LOAD + "self.n = max(data, default=0)"),
     "rebuilt": shop(
@@ -250,6 +316,43 @@ def test_an_omitted_attribute_is_refused_with_its_rescue_first(refusal, name):
 @pytest.mark.parametrize("name", KEPT)
 def test_an_attribute_that_a_restart_cannot_harm_is_accepted(refusal, name):
     assert refusal(KEPT[name]) == []
+
+
+def numbered(restore, step="self.orders[int(item)] = verb\nreturn self.orders.get(int(verb))", **others):
+    return as_json(step, "pass", restore, **others)
+
+
+TEXT_KEYS = {
+    "all data": numbered(LOAD),
+    "an entry": numbered("self.orders = data['orders']\nself.other = {int(it): 1 for it in data['other']}"),
+    "converted values": numbered("self.orders = {key: set(it) for key, it in data.get('orders', {}).items()}"),
+    "a test": numbered(LOAD, "if len(item) in self.orders:\n    return 0\nself.orders[len(item)] = 1"),
+}
+KEPT_KEYS = {
+    "converted": numbered("self.orders = {int(key): it for key, it in data.items()}"),
+    "converted later": numbered(LOAD + "self.orders = {int(key): it for key, it in self.orders.items()}"),
+    "converted in the data": numbered("data['a'] = convert(data['a'])\nself.orders = data['a']"),
+    "converted in place": numbered("convert(data)\nself.orders = data['a']"),
+    "converted by a hook": numbered("self.orders = json.loads(chunks[0], object_hook=convert)"),
+    "converted by name": numbered(LOAD + "for name in NAMES:\n    convert(vars(self)[name])"),
+    "pairs": numbered("self.orders = dict(data)", saved="[*self.orders.items()]"),
+    "a comprehension of pairs": numbered("self.orders = {key: it for key, it in data}"),
+    "keys from the values": numbered("self.orders = {it['id']: it for key, it in data.items()}"),
+    "strings": numbered(LOAD, "self.orders[str(int(item))] = verb\nreturn self.orders.get(verb)"),
+    "unknown keys": numbered(LOAD, "self.orders[json.loads(item)] = verb\nreturn self.orders.get(verb)"),
+    "never looked up": numbered(LOAD, "self.orders[len(self.orders)] = verb", query="[*self.orders.values()]"),
+    "looked up in both forms": numbered(
+        LOAD, "self.orders[len(self.orders)] = verb\nreturn self.orders.get(item) or self.orders.get(str(item))"
+    ),
+    "accepted": numbered(LOAD, "self.orders[int(item)] = verb  # deterministic\nreturn self.orders.get(verb)"),
+    "pickled": shop("self.orders[int(item)] = verb\nreturn self.orders.get(int(verb))"),
+}
+
+
+@pytest.mark.parametrize("name", TEXT_KEYS | KEPT_KEYS)
+def test_numbers_as_keys_are_refused_if_json_leaves_them_as_strings(refusal, name):
+    lines = refusal((TEXT_KEYS | KEPT_KEYS)[name])[:-1]
+    assert ["key of `orders`, but JSON" in each for each in lines] == [True] * (name in TEXT_KEYS)
 
 
 def timed(members=TIMER, restore=LOAD + "self.next_timer_ms = len(data)", declared=""):

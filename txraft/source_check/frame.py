@@ -262,6 +262,9 @@ class Frame(abstract.ABC):
             self.run.ledger.add(Finding(self.site, subject + why.format(text) + (_CACHE if is_plain else "")))
         elif self.run.mode is Mode.COMMAND:
             self.run.ledger.changed.add(target.place)
+            is_keyed = store.how in ("=", "setdefault") and store.key.is_a(int, float) and target.is_a(dict)
+            if is_keyed and not (self.is_accepted or target.place.depth):
+                self.run.ledger.number_keys[target.place] = self.site
             self.note_change(UNKEPT, text)
             if not is_housekeeping(store, labels, self.tests):
                 self.note_change(CHANGES, text)

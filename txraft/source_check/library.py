@@ -189,8 +189,7 @@ def _has_stable_hash(frame: Frame, value: Value, depth: int = 4) -> bool:
 
 def _zone(frame: Frame, name: str) -> Labels:
     """Return the label for a use of the host's time zone, unless the program sets that zone."""
-    is_set = any("tzset()" in line for each in frame.run.project.modules() for line in each.lines)
-    return NO_LABELS if is_set else frame.origin(Cause.ZONE, name)
+    return NO_LABELS if "tzset()" in frame.run.project.text else frame.origin(Cause.ZONE, name)
 
 
 def _is_naive(value: Value) -> bool:
