@@ -80,9 +80,44 @@ UNSTABLE_HASHES = [
     *("date(2030, 1, amount)", "datetime(2030, 1, amount)", "str(Decimal(amount))", "uuid.UUID(int=amount).hex"),
 ]
 
+ADD = "self.cents[name] += amount\n"
+BY_CENTS = "self.tags, key=lambda each: self.cents[each]"
+TIES = [
+    ADD + f"self.names = sorted({BY_CENTS})  # here",
+    ADD + "self.names = sorted(self.tags, key=lambda each: -self.cents[each])[:3]  # here",
+    ADD + "return max(self.tags, key=self.cents.get)  # here",
+    f"self.out = least = min({BY_CENTS})  # here\nself.cents[least] += 1",
+    "self.cents[name] = self.of(name) + 1\nself.names = sorted(self.tags, key=self.of)  # here\n"
+    "<def of(self, name):\n    return self.cents.get(name, 0)",
+    "self.names = sorted(self.tags, key=lambda each: len(self.rows[each]))",
+    "self.names = sorted(self.tags, key=self.names.count)",
+    ADD + f"import heapq\nreturn heapq.nsmallest(2, {BY_CENTS})  # here",
+]
+WITHOUT_TIES = [
+    "self.names = sorted(self.tags, key=lambda each: len(each) * 100 + self.names.index(each))",
+    ADD + "import heapq\nreturn heapq.nsmallest(2, self.tags, key=lambda each: (self.cents[each], each))",
+    ADD + "self.names = sorted(self.tags, key=lambda each: (self.cents[each], each))",
+    ADD + "self.names = sorted(self.tags, key=lambda each: (len(each), each.count(name), each))",
+    ADD + "self.names = sorted(sorted(self.tags), key=self.cents.get)",
+    ADD + "self.names = sorted(self.cents, key=self.cents.get)",
+    ADD + f"return sorted({BY_CENTS})",
+    ADD + f"for each in sorted({BY_CENTS}):\n    self.rows[each] = []",
+    ADD + f"self.out = self.cents[max({BY_CENTS})]",
+    ADD + "top = self.top()\nif self.cents[top] * 2 > amount:\n    self.out = top\n"
+    f"<def top(self):\n    return max({BY_CENTS})",
+    ADD + f"a, b, *_ = sorted({BY_CENTS})\nself.out = a if self.cents[a] < self.cents[b] else None",
+    f"self.cents[name] = max(self.cents.values()) + 1\nself.names = sorted({BY_CENTS})",
+    f"self.cents[name] = self.names.index(name) + 1\nself.names = sorted({BY_CENTS})",
+    f"for each in self.cents:\n    self.cents[each] += 1\nself.cents[name] = 0\nself.out = min({BY_CENTS})",
+    "self.cents[name] = amount\nself.names = sorted(self.tags, key=lambda each: self.cents.get(each, 0))",
+    "for each in sorted(self.tags, key=lambda it: -len(it)):\n    if name.startswith(each):\n        return each",
+    "self.out = sorted(self.tags, key=lambda each: each != name)[0]",
+]
+
 REFUSED = {
     "zlib.crc32": [f"self.out = hash({each})" for each in UNSTABLE_HASHES],
     ORDER: [
+        *TIES,
         "self.names = list(self.tags)  # here\nself.rows[name].sort()",
         "self.names = list(self.tags)  # here\nself.out = sorted(self.names)",
         "self.names = list(self.tags)  # here\ntop = list(self.names)\ntop.sort()",
@@ -155,6 +190,7 @@ if sys.version_info < (3, 14):
     REFUSED["pass mtime=0"] = ["self.out = gzip.compress(name.encode(), 9)"]
 
 ACCEPTED = [
+    *WITHOUT_TIES,
     *(f"self.out = hash({each})" for each in STABLE_HASHES),
     # -- sorted later
     "self.names = list(self.tags)\nself.names = sorted(self.names)",

@@ -95,6 +95,11 @@ _REGROUPS = re.compile(r"itertools\.(?!count|repeat|tee|islice)[\w.]+").fullmatc
 _DICTS = {"dict": dict, "collections.OrderedDict": OrderedDict, "collections.Counter": Counter}
 _SPECIAL_METHODS = {f"builtins.{it}": f"__{it}__" for it in ("abs", "bool", "float", "hash", "int", "len", "next")}
 _COMPARES = re.compile(r"builtins\.(sorted|min|max)|heapq\.\w+|bisect\.insort\w*").fullmatch
+_TIED = re.compile(
+    r"(^|: |return )-?((?P<len>len)\([^()]*(\([^()]*\)[^()]*)*\)|[\w.\[\]]+\.((?P<count>count)(\(\w+\))?"
+    r"|(?P<table>\w+)(\[[\w.]+\]|\.get(\([\w.]+(?P<default>, [^()]*)?\))?)))$"
+).search
+"""Finds a `key` that is a length, a count, or an entry of a table such as `self.scores[name]`."""
 _TEXT_METHODS = {"builtins.str": ("__str__", "__repr__"), "builtins.repr": ("__repr__",)}
 _CALLERS = "builtins.", "functools.", "itertools.", "heapq.", "re."
 """The modules whose functions immediately call a function that they get."""
@@ -280,7 +285,7 @@ def _collect(frame: Frame, name: str, call: Arguments, results: list[Value]) -> 
     shape = NO_LABELS.union(frame.run.items, *(without(each.own_labels, Cause.ORDER) for each, _ in sources))
     if short in ("set", "frozenset", "sorted"):
         kind = {"set": set, "frozenset": frozenset, "sorted": list}[short]
-        return container(kind, merge(items), shape | labels_of(results))
+        return container(kind, merge(items), shape | labels_of(results) | _ties(frame, call, results))
     if short in ("zip", "enumerate"):
         row = [Value(labels_of(call.arguments[1:]), int), *items[:1]] if short == "enumerate" else items
         if order:
@@ -327,9 +332,10 @@ def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> V
             return Value(without(call.labels, Cause.ROUNDING), first.kind if len(call.arguments) > 1 else int)
         case "builtins.min" | "builtins.max":
             found = call.arguments if len(call.arguments) > 1 else [frame.element(first)]
-            if len(found) == 1 and call.node and any(_is_count(each.value, results) for each in call.node.keywords):
-                found = [frame.pick(first, source)]
-            return merge([*found, call.keywords.get("default", found[0])]).plus(labels_of(results))
+            ties = recast(_ties(frame, call, results, picks=True), Cause.PICK) if len(found) == 1 else NO_LABELS
+            return merge([*found, call.keywords.get("default", found[0])]).plus(labels_of(results) | ties)
+        case "heapq.nsmallest" | "heapq.nlargest" if ties := recast(_ties(frame, call, results, 1), Cause.PICK):
+            return container(list, Value(call.labels | labels_of(results) | ties))
         case "builtins.next":
             if type(first.place) is Variable:
                 frame.change(first, source, Store("next"))
@@ -345,14 +351,29 @@ def _select(frame: Frame, name: str, call: Arguments, results: list[Value]) -> V
     return None
 
 
-def _is_count(key: ast.expr, results: list[Value]) -> bool:
-    """Return whether a `key` function counts something, so that ties are likely, and the first of them wins."""
-    match key:
-        case ast.Attribute(_, "count"):
-            return True
-        case ast.Lambda(_, ast.Call(ast.Name("len")) | ast.Call(ast.Attribute(_, "get"), [_, _])):
-            return any(type(each) is State for each in labels_of(results))
-    return False
+def _ties(frame: Frame, call: Arguments, results: list[Value], at: int = 0, picks: bool = False) -> Labels:
+    """Return the order of the set in argument `at` if it breaks the ties of a `key`: a length, a count or a sum."""
+    key = next((each.value for each in getattr(call.node, "keywords", ()) if each.arg == "key"), None)
+    order = frame.order_of(call.arguments[at], call.source(at)) if key and call.arguments[at:] else NO_LABELS
+    function = next((each.function.node for each in call.keywords.get("key", NOTHING).callees), key)
+    if not (order and key and frame.function and (match := _TIED(ast.unparse(function or key)))):
+        return NO_LABELS
+    is_of_state = (match["len"] or match["default"]) and State in map(type, labels_of(results))
+    if picks and function is key and (is_of_state or getattr(key, "attr", "") == "count"):
+        return order
+    text, name = frame.run.project.text, match["len"] or rf"\.{match['count'] or match['table']}\b"
+    getter, read = getattr(function, "name", rf"{name}\.get"), rf"{name}(?!\[[^]]+\] [+-]?= )"
+    # Code that reads the key again may only want its value, or may test for a tie or a majority.
+    rest = ast.unparse(frame.function.node).replace(ast.unparse(call.node or key), "")
+    if re.search(rf"{read}|\b{re.escape(ast.unparse(key))}\(", rest):
+        return NO_LABELS
+    if not match["table"]:
+        return NO_LABELS if "swith(" in text else order  # The longest prefix or suffix of a text is unique.
+    is_tested = re.search(rf"{read}.*([=!]= (?!0)|[*/] 2\b|(?i:quorum|majority))|2 \* .*{name}", text)
+    # Positions that a loop shifts stay unique.
+    is_shifted = re.search(rf"for .*:\n(.*if .*\n)?.*{name}.*\] [+-]= 1\n", text)
+    is_sum = re.search(rf"{name}\[[^]]+\] (\+=|= [\w.]*({name}\.get|{getter})\(.*\) [+-])", text)
+    return order if is_sum and not (is_tested or is_shifted) else NO_LABELS
 
 
 def _copy(frame: Frame, value: Value) -> Value:
