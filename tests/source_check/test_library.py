@@ -91,9 +91,11 @@ TIES = [
     "<def of(self, name):\n    return self.cents.get(name, 0)",
     "self.names = sorted(self.tags, key=lambda each: len(self.rows[each]))",
     "self.names = sorted(self.tags, key=self.names.count)",
+    "two = [[], []]\nfor at, each in enumerate(self.tags):  # here\n    two[at % 2].append(each)\nreturn two",
     ADD + f"import heapq\nreturn heapq.nsmallest(2, {BY_CENTS})  # here",
 ]
 WITHOUT_TIES = [
+    "two = [[], []]\nfor at, each in enumerate(self.tags):\n    two[at % 2].append(1)\nreturn two",
     "self.names = sorted(self.tags, key=lambda each: len(each) * 100 + self.names.index(each))",
     ADD + "import heapq\nreturn heapq.nsmallest(2, self.tags, key=lambda each: (self.cents[each], each))",
     ADD + "self.names = sorted(self.tags, key=lambda each: (self.cents[each], each))",

@@ -196,6 +196,8 @@ class Frame(abstract.ABC):
         if store.how in APPENDING and store.value is not None:
             # Each item may have a list of its own, as in `self.inboxes[user].append(text)`.
             order |= recast(store.value.all_labels() & self.run.items - target.own_labels, Cause.ORDER)
+            # The item's position may select the list, as in `teams[at % 2].append(name)`.
+            order |= origins(target.labels, Cause.PICK) if store.value.all_labels() & self.run.items else NO_LABELS
         if self.run.stores_objects and target.is_a(OrderedDict) and store.how in ("=", "setdefault", "move_to_end"):
             order |= recast(store.key.all_labels() & self.run.items - target.own_labels, Cause.ORDER)
         if type(target.place) is State:
