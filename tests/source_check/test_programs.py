@@ -2,6 +2,7 @@
 The check's precision, on the programs in `programs/`. They are model-labelled.
 
 `correct.txt` and `faulty.txt` were written from the manual alone, and the tricky ones against the check's heuristics.
+The blind ones imitate public order books, ledgers, games and rate limiters, and were written without reading the check.
 In a faulty program, `# FAULT` marks each line that a refusal may point to.
 """
 
@@ -9,8 +10,6 @@ import pathlib
 import re
 
 import pytest
-
-pytestmark = pytest.mark.gate
 
 ACROSS_FUNCTIONS = {
     "validator_in_a_helper_module_runs_after_a_change",
@@ -39,12 +38,25 @@ CHANGING_BEFORE_A_RAISE = {
 }
 """The correct programs that are refused with a rollback, because their exceptions are meant to keep a change."""
 
+IN_THE_GATE = {
+    *("hearts_tricks", "lobby_teams", "multi_depot_fulfilment"),
+    *("purchase_orders", "snakes_ladders", "stop_order_desk"),
+}
+"""The blind programs that needed a rule of their own. The others are `full`."""
+
 
 def programs(file):
     text = (pathlib.Path(__file__).parent / "programs" / file).read_text()
     for name, program in re.findall(r"(?ms)^=== (\w+)\n(.*?)(?=^=== |\Z)", text):
         if name not in ACROSS_FUNCTIONS:
-            yield pytest.param(name, dict(re.findall(r"(?ms)^--- (\S+)\n(.*?)(?=^--- |\Z)", program)), id=name)
+            files = dict(re.findall(r"(?ms)^--- (\S+)\n(.*?)(?=^--- |\Z)", program))
+            is_full = file.startswith("blind") and name not in IN_THE_GATE
+            yield pytest.param(name, files, id=name, marks=pytest.mark.full if is_full else pytest.mark.gate)
+
+
+def faults_in(files):
+    lines = ((path, *each) for path, text in files.items() for each in enumerate(text.splitlines(), 1))
+    return {f"{path}:{number}" for path, number, line in lines if "# FAULT" in line}
 
 
 @pytest.fixture(autouse=True)
@@ -61,14 +73,19 @@ def test_a_correct_program_is_accepted(refusal, name, files):
 
 @pytest.mark.parametrize(("name", "files"), [*programs("faulty.txt"), *programs("tricky_faulty.txt")])
 def test_a_faulty_program_is_refused_at_its_fault(refusal, name, files):
-    faults = {
-        f"{path}:{number}"
-        for path, text in files.items()
-        for number, line in enumerate(text.splitlines(), 1)
-        if "# FAULT" in line
-    }
+    faults = faults_in(files)
     assert faults & {line.partition(": ")[0] for line in refusal(files, is_atomic=False)}
     if name in LEAVING_CHANGES:
         assert refusal(files) == []
     else:
         assert faults & {line.partition(": ")[0] for line in refusal(files)}
+
+
+@pytest.mark.parametrize(("name", "files"), [*programs("blind_correct.txt")])
+def test_a_correct_blind_program_is_accepted(refusal, name, files):
+    assert refusal(files) == []
+
+
+@pytest.mark.parametrize(("name", "files"), [*programs("blind_faulty.txt")])
+def test_a_faulty_blind_program_is_refused_at_its_fault(refusal, name, files):
+    assert faults_in(files) & {line.partition(": ")[0] for line in refusal(files)}
