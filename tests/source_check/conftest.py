@@ -41,7 +41,8 @@ def refusal(load):
 
     def refusal(files, is_atomic=True):
         main = load(files)
-        machine = main.build({}) if hasattr(main, "build") else main() if hasattr(main, "apply") else None
+        is_plugin = not hasattr(main, "wake_at")
+        machine = (main.build({}) if hasattr(main, "build") else main()) if is_plugin else None
         try:
             assert require_safe(machine or TypedStateMachine(main), is_new=is_atomic) == []
             if machine is None and not is_atomic:
