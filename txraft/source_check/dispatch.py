@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from txraft.source_check.names import attributes_of
 from txraft.source_check.source import Module, first_line, statements_in
 from txraft.source_check.values import Arguments, Callee, Value, is_class, items_in, merge
+from txraft.util.decorators import members_of
 
 if TYPE_CHECKING:
     from txraft.source_check.interpreter import Interpreter
@@ -76,8 +77,8 @@ def _functions_of(owner: Value) -> dict[str, Any]:
     if type(owner.live) is Module:
         found = {name: it for name, it in owner.live.space.items() if type(it) is types.FunctionType}
         return {name: each for name, each in found.items() if each.__globals__ is owner.live.space}
-    bases = getattr(owner.live if is_class(owner.live) else owner.type, "__mro__", ())
-    found = {name: it for base in reversed(bases) for name, it in vars(base).items()}
+    kind = owner.live if is_class(owner.live) else owner.type
+    found = members_of(kind) if kind else {}
     found = {name: it for name, it in found.items() if callable(it) or type(it) is classmethod}
     return {name: it for name, it in found.items() if attributes_of(it).get("txraft_kind") != "query"}
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from txraft.source_check.lookups import as_passed
 from txraft.source_check.names import is_empty, value_of
 from txraft.source_check.storing import converted
-from txraft.source_check.values import ITEM, NOTHING, SHAPE, Arguments, Cause, Value, container, item_kind, without
+from txraft.source_check.values import ITEM, NOTHING, Arguments, Cause, Value, container, item_kind, without
 from txraft.util.fields import Field, is_model, is_record, is_validated, post_init_name
 
 if TYPE_CHECKING:
@@ -243,7 +243,7 @@ def _as_type(frame: Frame, kind: Any, value: Value) -> Value:
     if origin not in (list, set, frozenset, deque, dict):
         return value if value.callees else converted(value)
     is_dict, shape = origin is dict, value.own_labels
-    is_empty_literal = value.is_a(origin) and value.place is None and {*(value.fields or [ITEM])} <= {SHAPE}
+    is_empty_literal = value.is_a(origin) and value.place is None and value.is_empty
     item = None if is_empty_literal else frame.item(value) if is_dict else frame.element(value)
     if item is not None and arguments:
         item = _validated(frame, arguments[-1], (), item)

@@ -199,6 +199,11 @@ class Value(msgspec.Struct, frozen=True):
         """The known attributes and items, without `SHAPE` and `KEY`."""
         return {key: each for key, each in (self.fields or {}).items() if key not in (SHAPE, KEY)}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the value is a container that was created empty, and nothing is known to have been added to it."""
+        return self.fields is not None and self.fields.keys() == {SHAPE}
+
     def all_labels(self, depth: int = _MAX_DEPTH) -> Labels:
         """Return the labels of the value and of everything in it."""
         if not self.fields or not depth or isinstance(self.place, State):

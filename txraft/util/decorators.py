@@ -55,6 +55,11 @@ def static_attribute(owner: Any, name: str) -> Any:
     return inspect.getattr_static(owner, name, None)
 
 
+def members_of(kind: type) -> dict[str, Any]:
+    """Return the members of a class by name, including inherited ones, without invoking any descriptor."""
+    return {name: member for base in reversed(kind.__mro__) for name, member in vars(base).items()}
+
+
 def functions_of(method: object) -> list[FunctionType]:
     """Return the plain functions among the `layers_of` a method."""
     return [each for each in layers_of(method) if type(each) is FunctionType]

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from txraft.typed.values.own_modules import source_of
 from txraft.user_code.ownership import is_framework, is_stdlib
 from txraft.user_code.syntax import tree_of
+from txraft.util.decorators import members_of
 from txraft.util.written import written_code
 
 NONE = "None"
@@ -66,7 +67,7 @@ class PlainFields(NamedTuple):
 @functools.cache
 def plain_fields_of(kind: type) -> PlainFields:
     """Return the fields of a class, including those of its base classes."""
-    members = _members_of(kind)
+    members = members_of(kind)
     methods = defaultdict[str, list[_Usage]](list)
     for base in kind.__mro__:
         for name, member in [*vars(base).items()]:
@@ -99,11 +100,7 @@ def assigned_in(kind: type) -> tuple[str, ...]:
 @functools.cache
 def defaults_of(kind: type) -> dict[str, Any]:
     """Return a class's immutable attributes. A mutable value is no default, because all objects would share it."""
-    return {name: each for name, each in _members_of(kind).items() if not name.endswith("__") and _is_constant(each)}
-
-
-def _members_of(kind: type) -> dict[str, Any]:
-    return {name: each for base in reversed(kind.__mro__) for name, each in vars(base).items()}
+    return {name: each for name, each in members_of(kind).items() if not name.endswith("__") and _is_constant(each)}
 
 
 def _annotated_in(kind: type) -> Iterable[str]:
