@@ -100,7 +100,7 @@ class Omissions:
         # A second use of the attribute, of the data or of one of its entries may convert the keys in place.
         uses = re.findall(rf"(?<![\w.']){data}\b(?:\[|\.get\()?('\w+'|\d+)?", text)[1:]
         is_intact = len(re.findall(name, text)) == 1 and (len(uses) == 1 or len({*uses} - {""}) == len(uses))
-        is_plain = place.owner in map(type, self._owners) and all(map(_SETS_ANY.isdisjoint, self._loaded))
+        is_plain = place.owner in [*map(type, self._owners)] and all(map(_SETS_ANY.isdisjoint, self._loaded))
         return bool(lookups and not any(lookups) and is_loaded and is_intact and is_plain)
 
     def _is_saved(self, names: set[str]) -> bool:
