@@ -88,7 +88,8 @@ TIES = [
     ADD + "return max(self.tags, key=self.cents.get)  # here",
     f"self.out = least = min({BY_CENTS})  # here\nself.cents[least] += 1",
     "self.names = sorted(self.tags, key=self.of)  # here\n"
-    "<def win(self, name):\n    self.cents[name] = self.of(name) + 1\ndef of(self, name):\n    return self.cents.get(name, 0)",
+    "<def win(self, name):\n    self.cents[name] = self.of(name) + 1\n"
+    "def of(self, name):\n    return self.cents.get(name, 0)",
     "self.names = sorted(self.tags, key=lambda each: len(self.rows[each]))",
     "self.names = sorted(self.tags, key=self.names.count)",
     "two = [[], []]\nfor at, each in enumerate(self.tags):  # here\n    two[at % 2].append(each)\nreturn two",
