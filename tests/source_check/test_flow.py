@@ -171,7 +171,7 @@ DISPATCH = {
     "private": case(members=STAMP.replace("stamp", "_stamp"), step=BY_NAME),
     "only for the service": case(top=SERVICE, members=STAMP, step=BY_NAME),
     "with too few parameters": case(members=STAMP, step="getattr(self.app, name)(name, now, *arguments)"),
-    "only reading": case(members=UPTIME, step=BY_NAME),
+    "only reading": case(members=UPTIME + "\ndef stow(self, key):\n    self.rows[key] = 1", step=BY_NAME),
     "of data": case("self.rows[name] = str(getattr(self, name))", members=STAMP),
 }
 
