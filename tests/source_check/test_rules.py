@@ -285,6 +285,18 @@ CASES = {
     "a scratch variable": case(
         "global USER\nUSER = name\nreturn greet()", top="USER = None\ndef greet():\n    return USER"
     ),
+    "a memo whose miss changes the state": case(
+        "if name not in SEEN:\n    SEEN[name] = name  # here\n    self.n += 1", "changes SEEN", "SEEN = {}"
+    ),
+    "a memo whose hit skips a change": case(
+        "if name in SEEN:\n    return SEEN[name]\nSEEN[name] = name.upper()  # here\nself.n += 1\nreturn SEEN[name]",
+        "changes SEEN",
+        "SEEN = {}",
+    ),
+    "a memo between two changes, whose value decides": case(
+        "self.n += 1\nif name not in MEMO:\n    MEMO[name] = len(name)\nif MEMO[name] > 3:\n    self.n += 1",
+        top="MEMO = {}",
+    ),
     "a memo with eviction": case(
         "if name not in MEMO:\n    if len(MEMO) > 9:\n        MEMO.clear()\n    MEMO[name] = name.upper()\n"
         "return MEMO[name]",

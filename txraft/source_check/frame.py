@@ -140,6 +140,7 @@ class Frame(abstract.ABC):
     :ivar conditions: the labels of the conditions that lead to the current statement.
     :ivar tests: the labels of those conditions whose blocks contain the statement.
     :ivar changes_at_test: for each variable, the labels of `UNKEPT` at the last condition that depends on it.
+    :ivar miss: a memo whose missing entry the current block has filled, and where.
     :ivar receiver: the first argument, which in a method is `self`.
     :ivar is_accepted: whether the current statement has the comment that accepts findings.
     :ivar destination: the place in the state where this call has last stored a value.
@@ -150,6 +151,7 @@ class Frame(abstract.ABC):
         self.locals: Locals | None = {}
         self.conditions = self.tests = NO_LABELS
         self.changes_at_test: dict[Variable, Labels] = {}
+        self.miss: tuple[Variable, Site] | None = None
         self.statement: Any = function.node if function else ast.Pass(lineno=1, end_lineno=1)
         self.is_accepted = self.is_declaration = False
         self.effects = Effects()
@@ -206,6 +208,8 @@ class Frame(abstract.ABC):
         elif type(target.place) is Variable and not self.is_accepted and self.run.mode is not Mode.SETUP:
             write, self.effects.changes_variable = self._kind_of_write(target.place, store), True
             self.run.ledger.writes.setdefault(target.place, {}).setdefault(write, set()).add(self.site)
+            if write is Write.MEMO and memos.is_miss(self, target.place):
+                self.miss = target.place, self.site
             is_new = store.how == "replace" and store.value and target.place not in store.value.all_labels()
             if is_new or store.how == "clear":
                 self.reset(target)

@@ -18,7 +18,7 @@ _FLAG = re.compile(r"if (?:not )?self\.(\w+):.*self\.\1 = (True|False)", re.DOTA
 
 def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
     """Return whether a statement fills a missing entry of a variable with a value that only depends on its key."""
-    # A miss in a cache changes no state, unlike a miss in a table of the requests that have run.
+    # For a change of the state after this statement, see `Frame.miss`.
     if frame.function is None or (variable.is_attribute and frame.has_changed_since_test(variable)):
         return False
     # A stack that the same function pops again is scratch space.
@@ -51,6 +51,12 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
         return False
     is_lazy = is_tested or is_cache or store.how == "setdefault" or frame.has_text("except KeyError")
     return is_lazy or (store.how == "=" and not _inputs_of(function, store.node, None))
+
+
+def is_miss(frame: Frame, variable: Variable) -> bool:
+    """Return whether the current statement only runs if a test with `in` hasn't found an entry in a variable."""
+    has_test = re.compile(rf"\bif .* in (\w+\.)*{re.escape(variable.site.title.rpartition('.')[2])}:").search
+    return variable in frame.conditions and frame.function is not None and bool(has_test(frame.function.text))
 
 
 def _inputs_of(function: Definition, value: ast.AST, key: ast.AST | None) -> set[str]:
