@@ -170,6 +170,11 @@ DISPATCH = {
     ),
     "private": case(members=STAMP.replace("stamp", "_stamp"), step=BY_NAME),
     "only for the service": case(top=SERVICE, members=STAMP, step=BY_NAME),
+    "a name that a service uses elsewhere": case(
+        top=SERVICE.replace("self.machine.app.stamp(0)", "self.stamp(self.machine, operator.stamp)"),
+        members=STAMP + "  # here",
+        step=BY_NAME,
+    ),
     "with too few parameters": case(members=STAMP, step="getattr(self.app, name)(name, now, *arguments)"),
     "only reading": case(members=UPTIME + "\ndef stow(self, key):\n    self.rows[key] = 1", step=BY_NAME),
     "of data": case("self.rows[name] = str(getattr(self, name))", members=STAMP),

@@ -11,7 +11,7 @@ import ast
 import re
 import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from txraft.source_check.names import attributes_of
@@ -143,11 +143,26 @@ def _texts_in(frame: Interpreter, node: ast.expr) -> set[str]:
 def _used_by_services(frame: Interpreter, owner: Value) -> set[str]:
     """Return the attribute names that occur in the user's services, and in the code for snapshots."""
     own = {each.__name__ for kind in (owner.type, frame.run.project.machine) for each in getattr(kind, "__mro__", ())}
-    nodes: list[ast.AST] = []
+    nodes: list[ast.Attribute] = []
     for module in filter(None, map(frame.run.project.module, [*sys.modules])):
         for top in module.tree.body:
             if isinstance(top, ast.ClassDef) and top.name in own:
-                nodes += (it for it in statements_in(top.body) if getattr(it, "name", "") in _OF_SNAPSHOTS)
+                nodes += _attributes_in(
+                    it for it in statements_in(top.body) if getattr(it, "name", "") in _OF_SNAPSHOTS
+                )
             elif any(_IS_SERVICE(it.partition("#")[0]) for it in module.lines[first_line(top) - 1 : top.end_lineno]):
-                nodes.append(top)
-    return {each.attr for node in nodes for each in ast.walk(node) if isinstance(each, ast.Attribute)}
+                nodes += (it for it in _attributes_in([top]) if not _is_foreign(frame, module, it.value))
+    return {each.attr for each in nodes}
+
+
+def _attributes_in(nodes: Iterable[ast.AST]) -> Iterator[ast.Attribute]:
+    return (each for node in nodes for each in ast.walk(node) if isinstance(each, ast.Attribute))
+
+
+def _is_foreign(frame: Interpreter, module: Module, node: ast.expr) -> bool:
+    """Return whether an expression in a service is that service, or a library's module such as `asyncio`."""
+    name = getattr(node, "id", "")
+    live = module.space.get(name)
+    return name in ("self", "reactor") or (
+        type(live) is types.ModuleType and not frame.run.project.module(live.__name__)
+    )
