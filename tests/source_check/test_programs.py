@@ -3,6 +3,7 @@ The check's precision, on the programs in `programs/`. They are model-labelled.
 
 `correct.txt` and `faulty.txt` were written from the manual alone, and the tricky ones against the check's heuristics.
 The blind ones imitate public order books, ledgers, games and rate limiters, and were written without reading the check.
+No rule was written for an unseen one, so those provide the manual's figure.
 In a faulty program, `# FAULT` marks each line that a refusal may point to.
 """
 
@@ -81,7 +82,7 @@ def test_a_faulty_program_is_refused_at_its_fault(refusal, name, files):
         assert faults & {line.partition(": ")[0] for line in refusal(files)}
 
 
-@pytest.mark.parametrize(("name", "files"), [*programs("blind_correct.txt")])
+@pytest.mark.parametrize(("name", "files"), [*programs("blind_correct.txt"), *programs("blind_unseen_correct.txt")])
 def test_a_correct_blind_program_is_accepted(refusal, name, files):
     assert refusal(files) == []
 
@@ -89,3 +90,9 @@ def test_a_correct_blind_program_is_accepted(refusal, name, files):
 @pytest.mark.parametrize(("name", "files"), [*programs("blind_faulty.txt")])
 def test_a_faulty_blind_program_is_refused_at_its_fault(refusal, name, files):
     assert faults_in(files) & {line.partition(": ")[0] for line in refusal(files)}
+
+
+@pytest.mark.parametrize(("name", "files"), [*programs("blind_unseen_faulty.txt")])
+def test_a_faulty_unseen_program_is_refused_at_its_fault_unless_it_is_a_known_miss(refusal, name, files):
+    is_found = bool(faults_in(files) & {line.partition(": ")[0] for line in refusal(files)})
+    assert is_found == (name not in ("instant_runoff", "stop_order_book"))
