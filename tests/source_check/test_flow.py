@@ -4,6 +4,7 @@ How the check follows values and calls through plain classes, in a plugin and in
 Each case is the module `core`, whose `App` both machines hold. `# here` marks the line of the only finding.
 """
 
+import importlib
 import textwrap
 
 import pytest
@@ -176,7 +177,7 @@ DISPATCH = {
         step=BY_NAME,
     ),
     "with too few parameters": case(members=STAMP, step="getattr(self.app, name)(name, now, *arguments)"),
-    "only reading": case(members=UPTIME + "\ndef stow(self, key):\n    self.rows[key] = 1", step=BY_NAME),
+    "only reading": case(members=UPTIME, step=BY_NAME),
     "of data": case("self.rows[name] = str(getattr(self, name))", members=STAMP),
 }
 
@@ -338,3 +339,14 @@ def test_the_check_finds_exactly_the_marked_line(load, app, core):
     findings = findings_in_plugin(main()) if hasattr(main, "apply") else findings_in_class(main).faults
     lines = [number for number, line in enumerate(core.splitlines(), 1) if line.endswith("# here")]
     assert [each.site.line for each in findings] == lines, [f"{each.site} {each.text}" for each in findings]
+
+
+def test_only_a_service_of_this_machine_hides_a_handler(load):
+    core, step = case(members=STAMP, step=BY_NAME)
+    files = {"core.py": core, "app.py": PLUGIN.format(step), "sweeper.py": SERVICE}
+    machine = load(files | {"plug.py": "from app import MAIN\nfrom sweeper import Sweeper"})()
+    importlib.import_module("sweeper")
+    assert [each.site.title for each in findings_in_plugin(machine)] == ["App.stamp"]
+
+    importlib.import_module("plug")
+    assert findings_in_plugin(machine) == []

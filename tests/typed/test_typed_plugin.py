@@ -118,7 +118,7 @@ class Diary(Machine):
 
     @command
     def write(self) -> int:
-        self.days.append(str(self.now.astimezone().date()))
+        self.days.append(str(self.now.astimezone().date()))  # deterministic
         return len(self.days)
 
 
@@ -335,7 +335,7 @@ def test_the_simulation_passes_a_machine_with_long_entries() -> None:
         ("function", "random.choice, which differs between servers; use self.random"),
         ("method", "datetime.datetime.now, which differs between servers; use self.now"),
         ("environment", "os.environ, which differs between servers; let the caller pass the value"),
-        ("shard", "builtins.hash, which differs between servers; use zlib.crc32, for example"),
+        ("shard", "hash, which differs between servers; use zlib.crc32, for example"),
         (
             "token",
             "secrets.token_hex, which differs between servers; use self.random, or let the caller make the secret",
@@ -345,7 +345,7 @@ def test_the_simulation_passes_a_machine_with_long_entries() -> None:
 )
 def test_a_command_that_reads_the_outside_world_is_refused(method: str, why: str) -> None:
     line = getattr(Worldly, method).__code__.co_firstlineno + (1 if method == "helper" else 2)
-    assert f"test_typed_plugin.py:{line}: Worldly.{method} uses {why}" in findings(Worldly)
+    assert f"tests/typed/test_typed_plugin.py:{line}: Worldly.{method} uses {why}" in findings(Worldly)
 
 
 def test_a_command_that_changes_its_default_is_refused() -> None:
@@ -366,7 +366,7 @@ def test_a_command_that_changes_its_default_is_refused() -> None:
 def test_a_query_that_changes_the_state_is_refused(method: str, changed: str) -> None:
     """Only one server would change."""
     function = getattr(Meddling, method)
-    place = f"test_typed_plugin.py:{function.__code__.co_firstlineno + 2}: Meddling.{method}"
+    place = f"tests/typed/test_typed_plugin.py:{function.__code__.co_firstlineno + 2}: Meddling.{method}"
     [finding] = [each for each in findings(Meddling) if each.startswith(place)]
     assert finding.startswith(f"{place} is a @query, but changes {changed} only on the server")
 
@@ -441,7 +441,7 @@ class Desk(Machine):
 
 
 def subjects(messages: list[str]) -> list[str]:
-    return [re.sub(r"^test_typed_plugin.py:\d+: |,? which.*|: .*", "", each) for each in messages]
+    return [re.sub(r"^tests/typed/test_typed_plugin.py:\d+: |,? which.*|: .*", "", each) for each in messages]
 
 
 def test_one_refusal_lists_each_finding() -> None:

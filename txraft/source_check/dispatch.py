@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ast
 import re
-import sys
 import types
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -144,7 +143,7 @@ def _used_by_services(frame: Interpreter, owner: Value) -> set[str]:
     """Return the attribute names that occur in the user's services, and in the code for snapshots."""
     own = {each.__name__ for kind in (owner.type, frame.run.project.machine) for each in getattr(kind, "__mro__", ())}
     nodes: list[ast.Attribute] = []
-    for module in filter(None, map(frame.run.project.module, [*sys.modules])):
+    for module in frame.run.project.around_machine:
         for top in module.tree.body:
             if isinstance(top, ast.ClassDef) and top.name in own:
                 nodes += _attributes_in(
