@@ -252,7 +252,7 @@ def test_wrong_calls_are_refused_at_once() -> None:
 def test_the_event_loop_may_have_transports_of_its_own() -> None:
     """Those of uvloop don't have asyncio's classes."""
     transport: Any = StringTransport()
-    transport.abort = transport.abortConnection
+    transport.abort, transport.get_extra_info = transport.abortConnection, {}.get
 
     async def connect(factory: Any, *_: Any, **__: Any) -> None:
         factory().connection_made(transport)
